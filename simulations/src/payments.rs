@@ -38,7 +38,7 @@ impl Payments {
             Event::CreditForfeited(e) => self.earn(e.project, -(e.amount.0 as i128)),
             Event::CreditReturned(e) => {
                 self.earn(e.project, -(e.amount.0 as i128));
-                *self.paid_by_project.entry(e.project).or_default() -= e.amount.0 as i128;
+                *self.paid_by_project.entry(e.project).or_default() -= (e.amount.0 + e.hub_share.0) as i128;
             }
             _ => {}
         }

@@ -176,6 +176,8 @@ pub struct CreditReturned {
     pub provider: ProviderId,
     pub project: ProjectId,
     pub amount: Credits,
+    /// What the hub adds from the project's verification budget, if the agent was removed as dishonest.
+    pub hub_share: Credits,
 }
 
 /// An agent shares its payment with the agent that recomputed its result, because the project's verification budget

@@ -1,7 +1,7 @@
 //! The entries of transfers between accounts.
 
 use alloc::vec::Vec;
-use forge_event::{Credits, PricesChanged, ProviderId, Rate};
+use forge_event::{CreditReturned, Credits, PricesChanged, ProviderId, Rate};
 
 pub use forge_contract::ledger::Account;
 
@@ -15,6 +15,14 @@ pub struct Entry {
 
 pub(super) fn transfer(from: Account, to: Account, amount: Credits) -> Vec<Entry> {
     nonzero([(from, -signed(amount.0)), (to, signed(amount.0))])
+}
+
+pub(super) fn refund(e: &CreditReturned) -> Vec<Entry> {
+    nonzero([
+        (Account::ProviderHeld(e.provider), -signed(e.amount.0)),
+        (Account::HubVerification, -signed(e.hub_share.0)),
+        (Account::ProjectAvailable(e.project), signed(e.amount.0 + e.hub_share.0)),
+    ])
 }
 
 fn nonzero(amounts: impl IntoIterator<Item = (Account, i128)>) -> Vec<Entry> {

@@ -45,6 +45,7 @@ impl Ledger {
             }
             Event::CreditReturned(e) => {
                 self.holdback.take(e.agent, e.project, e.amount);
+                self.spend_budget(e.project, e.hub_share.0);
                 self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
             }
             Event::CreditShared(e) => {

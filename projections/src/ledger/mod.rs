@@ -174,6 +174,15 @@ impl Ledger {
         self.verification_budgets.get(&project).copied().unwrap_or_default()
     }
 
+    /// Returns the hub's share, at the current prices, of the charges from which a provider has `earned` this much. It
+    /// is limited to what the hub has not spent on the project.
+    pub(crate) fn refundable_share(&self, project: ProjectId, earned: Credits) -> Credits {
+        let payout = self.prices().map(|prices| prices.payout).filter(|payout| payout.num > 0);
+        let Some(payout) = payout else { return Credits(0) };
+        let charged = Rate { num: payout.den, den: payout.num }.of(earned.0);
+        Credits(charged - earned.0).min(self.verification_budget(project))
+    }
+
     /// Returns by how much the verification budget falls short of paying for `count` results of a job at `rate`.
     pub(crate) fn shortfall(&self, job: &Job, rate: Rate, count: u64) -> Credits {
         let payout = Split::new(self.table(job.prices), rate, count).payout;
@@ -358,7 +367,7 @@ impl Ledger {
             | Event::CreditShared(CreditShared { provider, amount, .. }) => {
                 transfer(ProviderHeld(*provider), HubVerification, *amount)
             }
-            Event::CreditReturned(e) => transfer(ProviderHeld(e.provider), ProjectAvailable(e.project), e.amount),
+            Event::CreditReturned(e) => account::refund(e),
             Event::ProjectDeleted(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.balance),
             Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
             _ => return None,

@@ -8,7 +8,7 @@ use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
-use forge_event::{AgentId, CreditReturned, DurationMs, LeaseId, ReviewSettled, ShardId};
+use forge_event::{AgentId, CreditReturned, Credits, DurationMs, LeaseId, ReviewSettled, ShardId};
 
 /// An honest machine may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
@@ -65,13 +65,13 @@ pub(super) fn refund(d: &mut Decider<'_>) {
     let requests = d.world.ledger.refunds().to_vec();
     for Refund { agent, only, .. } in requests {
         for (project, held) in d.world.ledger.holdback().held(agent) {
-            let amount = match only {
-                None => held,
-                Some((refunded, amount)) if refunded == project => amount.min(held),
+            let (amount, hub_share) = match only {
+                None => (held, d.world.ledger.refundable_share(project, held)),
+                Some((refunded, amount)) if refunded == project => (amount.min(held), Credits(0)),
                 Some(_) => continue,
             };
             if amount.0 > 0 && d.world.tenants.project(project).is_some() {
-                d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount });
+                d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount, hub_share });
             }
         }
     }

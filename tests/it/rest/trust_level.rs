@@ -229,11 +229,12 @@ async fn jobs_report_wrong_results_and_later_verdicts_against_their_agents() {
 }
 
 #[tokio::test]
-async fn removal_of_a_dishonest_agent_refunds_its_held_earnings() {
+async fn removal_of_a_dishonest_agent_refunds_its_held_earnings_and_the_hubs_share() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let agent = cluster.start_command_agents(1, 1).await.remove(0);
-    Job::submit(&client, json!({"kind": "command", "spec": {"argv": ["true"]}})).await.finished(&client).await;
+    let job =
+        Job::submit(&client, json!({"kind": "command", "spec": {"argv": ["true"]}})).await.finished(&client).await;
     let path = format!("/v1/agents/{agent}");
     until("the result is signed", async || (client.get(&path).await.json()["signed"] == 1).then_some(())).await;
     let provider = format!("/v1/providers/{}", client.get(&path).await.text("provider"));
@@ -245,5 +246,6 @@ async fn removal_of_a_dishonest_agent_refunds_its_held_earnings() {
     assert_eq!(client.get(&provider).await.text("forfeited"), held);
     let statement = client.get(&format!("/v1/ledger/statements?account=project:{PROJECT}:available")).await.json();
     let entries = statement["entries"].as_array().expect("a statement has entries");
-    assert!(entries.iter().any(|entry| entry["type"] == "credit.returned" && entry["amount"] == held), "{statement}");
+    let refund = entries.iter().find(|entry| entry["type"] == "credit.returned").expect("a refund");
+    assert_eq!(refund["amount"], job["credits"]["spent"], "{statement}");
 }

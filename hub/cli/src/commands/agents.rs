@@ -73,7 +73,7 @@ pub enum Verb {
         /// Also mark its results in all projects and forfeit its held earnings, even if it was removed before
         #[arg(long)]
         dishonest: bool,
-        /// Return those earnings to the balances of the projects that paid them
+        /// Return those earnings, and the hub's share, to the projects that paid them
         #[arg(long, requires = "dishonest")]
         refund: bool,
     },

@@ -73,7 +73,9 @@ fn details(data: EventData) -> Option<String> {
         CreditRefunded { amount, .. } => format!("{} credits refunded for rerun stages", credits(&amount)),
         CreditPosted { amount, agent, .. } => format!("{} credits earned by {agent} became payable", credits(&amount)),
         CreditForfeited { amount, agent, .. } => format!("{} credits forfeited by {agent}", credits(&amount)),
-        CreditReturned { amount, agent, .. } => format!("{} credits refunded by {agent}", credits(&amount)),
+        CreditReturned { amount, hub_share, agent, .. } => {
+            format!("{} credits refunded by {agent}, and {} by the hub", credits(&amount), credits(&hub_share))
+        }
         CreditVoided { .. } => "Payment voided: the result was not signed in time".into(),
         PayoutRequested { amount, .. } => format!("Payout of {} credits requested", credits(&amount)),
         PayoutConfirmed { amount, reference, .. } => {

@@ -430,7 +430,14 @@ pub fn events() -> Vec<Event> {
         CreditPosted { agent, provider: ProviderId(12), amount: Credits(1_500_000), reason: PostReason::Verified }
             .into(),
         ReviewSettled { agent, project: ProjectId(4), refund: Credits(250_000) }.into(),
-        CreditReturned { agent, provider: ProviderId(12), project: ProjectId(4), amount: Credits(250_000) }.into(),
+        CreditReturned {
+            agent,
+            provider: ProviderId(12),
+            project: ProjectId(4),
+            amount: Credits(250_000),
+            hub_share: Credits(27_777),
+        }
+        .into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

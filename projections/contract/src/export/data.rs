@@ -331,7 +331,7 @@ event_data! { |e, cx|
     ReviewSettled "review.settled" { agent: String, project: String, refund: String }
     CreditReturned "credit.returned" {
         provider: String, transfer: String = cx.transfer(), agent: String, project: String, amount: String,
-        entries: Vec<LedgerPosting> = cx.entries(),
+        hub_share: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditShared "credit.shared" {
         provider: String, transfer: String = cx.transfer(), job: String, agent: String, amount: String,

@@ -146,7 +146,7 @@ impl EventCounters {
             }
             Event::CreditRefunded(e) => self.count_credits("refunded", e.amount),
             Event::CreditShared(e) => self.count_credits("shared", e.amount),
-            Event::CreditReturned(e) => self.count_credits("refunded", e.amount),
+            Event::CreditReturned(e) => self.count_credits("refunded", Credits(e.amount.0 + e.hub_share.0)),
             Event::CreditForfeited(e) => self.count_credits("forfeited", e.amount),
             Event::PayoutConfirmed(e) => self.count_credits("paid", e.amount),
             _ => {}
