@@ -1,7 +1,6 @@
 //! An agent's offer: its capabilities, which the hub matches against job requirements.
 
 use super::config::AgentConfig;
-use crate::machine::cpu_class;
 use crate::runner::Isolation;
 use forge_event::{Capabilities, CommandConsent, Features, RELEASE};
 use std::collections::BTreeSet;
@@ -39,7 +38,7 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
         is_ephemeral: config.is_ephemeral,
-        cpu_class: cpu_class().into(),
+        cpu_class: config.cpu_class.clone(),
         gpu: config.gpus.offer(),
         memory_bytes: config.memory_bytes,
         disk_bytes: config.tasks().disk_bytes,

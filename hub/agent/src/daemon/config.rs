@@ -24,6 +24,8 @@ pub struct AgentConfig {
     pub hub: Option<PreferredHub>,
     /// CPUs to offer; at least 1. Most shards take one.
     pub cpus: u32,
+    /// The class of CPU to report.
+    pub cpu_class: String,
     /// Memory to offer.
     pub memory_bytes: u64,
     /// Disk space for scratch files and cached inputs.
@@ -73,6 +75,7 @@ impl AgentConfig {
         AgentConfig {
             host: machine::host_name(),
             cpus: machine::cpus().min(allocated_cpus),
+            cpu_class: machine::cpu_class().into(),
             memory_bytes: machine::memory_bytes().min(allocated_bytes),
             disk_bytes: machine::disk_bytes(&data),
             cache_bytes_max: u64::MAX,

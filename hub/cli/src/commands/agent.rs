@@ -85,6 +85,9 @@ pub struct Options {
     /// CPUs to offer; most shards take one [default: all that this process may use]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CPUS_MAX)))]
     cpus: Option<u32>,
+    /// Class of CPU to report, if a launcher emulates it
+    #[arg(long, hide = true, value_name = "NAME", value_parser = forge_api::submit::CPU_CLASSES)]
+    cpu_class: Option<String>,
     /// Memory to offer, e.g. 16GiB [default: that of the machine, the cgroup or the Slurm job]
     #[arg(long, value_name = "SIZE")]
     memory: Option<bytesize::ByteSize>,
@@ -218,6 +221,7 @@ pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Fa
     config.hub = hub;
     config.host = hostname.unwrap_or(config.host);
     config.cpus = cpus.unwrap_or(config.cpus);
+    config.cpu_class = options.cpu_class.unwrap_or(config.cpu_class);
     config.memory_bytes = memory.map_or(config.memory_bytes, |size| size.as_u64());
     config.disk_bytes = disk.map_or(config.disk_bytes, |size| size.as_u64());
     if disk.is_none() && data.starts_with(&state_root) {
