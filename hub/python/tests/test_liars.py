@@ -79,7 +79,10 @@ class Fleet(Cluster):
         return {host for host, agent in self.agents().items() if agent["id"] in ids}
 
     def outvoted(self, job: Any) -> set[str]:
-        return self.hosts([agent for dispute in self.events(job, "dispute.ended") for agent in dispute["outvoted"]])
+        return {machine["host"] for machine in job.status()["verification"]["outvoted"]}
+
+    def disputes(self, job: Any) -> list[Any]:
+        return self.get(f"/v1/jobs/{job.id}/disputes")["data"]
 
 
 @pytest.fixture(scope="module")
@@ -106,9 +109,12 @@ def test_wrong_result_reaches_neither_the_client_nor_a_dependent_job(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     software = ["one-liar"] if liar_count == 1 else []
+    # With declared outputs, a command's stdout would only be a log.
+    has_outputs = (kind, lie) != ("command", "stdout")
     if kind == "command":
+        outputs = "--output out" if has_outputs else ""
         required = "".join(f" --software {name}" for name in software)
-        job = fleet.command(SCRIPTS[lie], f"--verify {mode} --output out{required}")
+        job = fleet.command(SCRIPTS[lie], f"--verify {mode} {outputs}{required}")
     else:
         # The script's stdout becomes the function's value, and its exit code an exception.
         runner = fleet.client().options(verify=mode, outputs=["out"], software=software, memory="200M")
@@ -116,14 +122,16 @@ def test_wrong_result_reaches_neither_the_client_nor_a_dependent_job(
         job = runner.map_async(lambda script: subprocess.check_output(script, shell=True, text=True), scripts)
         fleet.finish(job)
 
-    # A machine whose tasks fail may be set aside before any of them is compared.
-    caught = fleet.outvoted(job) | {machine["host"] for machine in job.machines_set_aside()}
-    assert caught == {f"liar{number + 1}" for number in range(liar_count)}
+    # A machine whose tasks fail may only lack a library.
+    liars = {f"liar{number + 1}" for number in range(liar_count)}
+    assert fleet.outvoted(job) == (set() if lie == "failure" else liars)
     if lie == "success":
         assert len(job.tasks("failed")) == TASK_COUNT
         return
     answers = job.result() if kind == "function" else [job.log(task) for task in range(TASK_COUNT)]
     assert answers == [RIGHT] * TASK_COUNT
+    if not has_outputs:
+        return
     assert [path.read_text() for path in job.save("saved").rglob("out")] == [RIGHT] * TASK_COUNT
     dependent = fleet.command("cat earlier/*/out", f"--after {job.id}=earlier")
     assert dependent.log(0) == RIGHT * TASK_COUNT
@@ -148,17 +156,14 @@ def test_program_that_frames_a_machine_changes_nothing_in_another_project(fleet:
     assert fleet.hosts([task.agent for task in later.tasks()]) == {"liar1", "liar2"}
 
 
-def test_earlier_results_of_an_outvoted_agent_are_never_reused(fleet: Fleet) -> None:
-    earlier = fleet.command("echo $0", "--software liar1")
-    verified = fleet.command("answer > out", "--verify critical --software one-liar --output out")
-    assert fleet.outvoted(verified) == {"liar1"}
-    dispute = fleet.get(f"/v1/jobs/{verified.id}/disputes")["data"][0]
-    assert dispute["differences"] == [{"product": "file", "name": "out", "change": "changed"}]
-
-    reusing = fleet.command("echo $0", f"--software liar1 --reuse {earlier.id}")
-    retry = fleet.finish(earlier.retry())
-    assert [job.status()["progress"]["reused"] for job in (reusing, retry)] == [0, 0]
-    assert "outvoted" in fleet.forge(f"explain {retry.id}")
+def test_crashed_task_plants_no_files(fleet: Fleet, tmp_path: Path) -> None:
+    (tmp_path / "data.csv").write_text("measured")
+    script = "answer | tee statistics.py data.csv; kill -SEGV $$"
+    line = f"run --verify critical --memory 200M --workdir . --each n=1..3 -- sh -c '{script}' {{n}}"
+    fleet.forge(f"--in-project default {line}", code=3, cwd=tmp_path)
+    rows = fleet.get(f"/v1/jobs/{fleet.json('job show last')['id']}/tasks")["data"]
+    assert [(row["signal"], row["output_count"]) for row in rows] == [(11, 0)] * 3
+    assert {path.name: path.read_text() for path in tmp_path.rglob("*") if path.is_file()} == {"data.csv": "measured"}
 
 
 def test_program_that_is_not_reproducible_fails_and_blames_nobody(fleet: Fleet) -> None:
@@ -173,7 +178,7 @@ def test_copies_of_a_command_run_under_like_conditions(fleet: Fleet) -> None:
     job = fleet.command(script, "--verify critical --log-limit 1K")
     assert job.status()["state"] == "succeeded"
     assert job.log(0).startswith("1 0 315619200 1\n")
-    assert fleet.events(job, "dispute.ended") == []
+    assert fleet.disputes(job) == []
 
 
 def test_equal_values_agree_whatever_their_workers_have_cached(fleet: Fleet) -> None:
@@ -187,17 +192,24 @@ def test_equal_values_agree_whatever_their_workers_have_cached(fleet: Fleet) -> 
     expected = fleet.finish(runner.map_async(model, range(TASK_COUNT))).result()
     job = fleet.finish(runner.options(verify="critical").map_async(model, range(TASK_COUNT)))
     assert job.result(timeout=WAIT_SECONDS_MAX) == expected
-    assert fleet.events(job, "dispute.ended") == []
+    assert fleet.disputes(job) == []
 
 
-def test_lab_with_one_provider_catches_a_faulty_machine() -> None:
+def test_lab_with_one_provider_catches_a_faulty_machine_and_recalls_only_that_program() -> None:
     with Fleet() as lab:
         lab.start()
         lab.add_machine("faulty", "owner", 41)
+        same = lab.command("answer", "")
+        other = lab.command("echo $0", "")
         lab.add_machine("sound1", "owner")
         lab.add_machine("sound2", "owner")
         job = lab.command("answer", "--verify standard")
         assert lab.outvoted(job) == {"faulty"}
         assert [job.log(task) for task in range(TASK_COUNT)] == [RIGHT] * TASK_COUNT
+        assert lab.disputes(job)[0]["differences"] == [{"product": "stdout", "name": None, "change": "changed"}]
+
+        assert lab.command("echo $0", f"--reuse {other.id}").status()["progress"]["reused"] == TASK_COUNT
+        for rerun in (lab.command("answer", f"--reuse {same.id}"), lab.finish(same.retry())):
+            assert [rerun.log(task) for task in range(TASK_COUNT)] == [RIGHT] * TASK_COUNT
         with pytest.raises(forge_hub.ForgeError, match="provider"):
             lab.client().options(verify="critical").map_async(abs, [1])
