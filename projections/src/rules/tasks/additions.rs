@@ -118,6 +118,10 @@ fn build_stage(
     {
         added_policy.metering.time_limit = added_policy.metering.time_limit.min(original_policy.metering.time_limit);
     }
+    // Each addition has its own outputs, and an open job is never verified.
+    for tasks in policy.tasks.iter_mut().chain(&mut inherited.tasks) {
+        tasks.is_stdout_a_log = false;
+    }
     let keeps_software = inherited_software.iter().all(|name| software.contains(name));
     ensure(keeps_software && policy == inherited, || {
         Rejection::out_of_range("/spec", "added tasks must have the job's options and need its software")
