@@ -97,8 +97,10 @@ def test_failed_build_loses_no_call(fleet: Fleet) -> None:
         wheel.writestr("fitting-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr("fitting-1.0.dist-info/RECORD", "")
     job = fleet.hub.options(packages=["fitting==1.0"]).map_async(abs, range(TASK_COUNT))
-    wait_until(lambda: job.status()["progress"]["failed_attempts"] >= 3)
-    assert "cannot install the job's software" in finish(fleet, job)["detail"]
+    wait_until(lambda: job.status()["progress"]["failed_attempts"])
+    fleet.blocker.cancel()
+    assert job.result(timeout=WAIT_SECONDS_MAX) == list(range(TASK_COUNT))
+    assert "cannot install the job's software" in str([task.attempts() for task in job.tasks()])
 
 
 def test_program_that_fails_everywhere_shows_its_error_at_once(fleet: Fleet) -> None:
@@ -107,14 +109,10 @@ def test_program_that_fails_everywhere_shows_its_error_at_once(fleet: Fleet) -> 
     shown = fleet.cluster.forge(f"job show {job.id}")
     assert "provisional failure on" in shown
     assert shown.count(f"| {ERROR}") == 1, shown
-    # Task 0 is the probe, and task 1 is held.
     assert ERROR in job.log(1, "stderr")
-    assert "failed provisionally" in fleet.cluster.forge(f"explain {job.id}.1")
-    held = fleet.cluster.get(f"/v1/shards/{job.id}.1")
-    assert (held["state"], len(held["attempts"])) == ("queued", 1)
 
     fleet.blocker.cancel()
     wait_until(job.done)
     assert len(job.tasks("failed")) == TASK_COUNT
-    assert fleet.cluster.get(f"/v1/shards/{job.id}.1")["attempts"] == held["attempts"]
+    assert [attempt["outcome"] for attempt in job.tasks()[1].attempts()] == ["task_failed", "task_failed"]
     assert job.machines_set_aside() == []

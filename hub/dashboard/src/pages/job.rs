@@ -35,7 +35,7 @@ use tokio::time::timeout;
 const EVENTS_MAX: &str = "12";
 /// The events to list: those about the whole job, and failures.
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
-    result.rejected,agent.proven_wrong,dispute.ended,spot_check.abandoned,stages.compared";
+    result.rejected,agent.proven_wrong,task.settled,spot_check.abandoned,stages.compared";
 /// Credit events, which are listed if credits are shown. They are omitted for jobs with tasks, which have too many.
 const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunded";
 /// Time limit for each optional section that scans the job's history.

@@ -24,7 +24,10 @@ const CATEGORIES: [(&str, &str); 9] = [
     ("Jobs", "job.*,stage.planned"),
     ("Shards", "shard.*,lease.*"),
     ("Results", "result.*,results.*"),
-    ("Verification", "spot_check.*,shard.verified,agent.proven_wrong,agent.quarantined,agent.released,agent.removed"),
+    (
+        "Verification",
+        "task.settled,spot_check.*,shard.verified,agent.proven_wrong,agent.quarantined,agent.released,agent.removed",
+    ),
     ("Failed checks", FAILED_CHECKS),
     (
         "Operator actions",

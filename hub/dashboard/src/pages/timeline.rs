@@ -61,7 +61,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
             (stats.stats())
             p class="muted legend" {
                 span class="key f" { "Work" } " "
-                @if job.is_verifiable() { span class="key f-spot-check" { "Spot check" } " " }
+                @if job.tasks().is_none() { span class="key f-spot-check" { "Spot check" } " " }
                 span class="key f-bad" { "Failed" }
                 @if (shards.len() as u64) < job.progress.total {
                     " Showing the latest " (counted(shards.len() as u64, unit_of(job))) "."

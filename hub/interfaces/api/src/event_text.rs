@@ -149,16 +149,17 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::LeaseExpired(LeaseExpired { shards, agent, .. }) => {
             format!("{} timed out on {agent}", shard_list(&shards))
         }
-        Event::FailuresConfirmed(FailuresConfirmed { agent, tasks, .. }) => {
-            format!("{} on {agent} confirmed", counted(tasks.count(), "provisional failure"))
+        Event::TaskSettled(TaskSettled { task, agreeing, outvoted, .. }) => {
+            let list = |agents: &[AgentId]| Vec::from_iter(agents.iter().map(ToString::to_string)).join(", ");
+            if agreeing.is_empty() {
+                format!("Task {task} settled: no result was confirmed")
+            } else if outvoted.is_empty() {
+                format!("Task {task} settled with the result from {}", list(&agreeing))
+            } else {
+                format!("Task {task} settled: {} outvoted by {}", list(&outvoted), list(&agreeing))
+            }
         }
-        Event::DisputeEnded(DisputeEnded { task, outvoted, .. }) if outvoted.is_empty() => {
-            format!("Runs of task {task} disagree, and no result has a majority")
-        }
-        Event::DisputeEnded(DisputeEnded { task, outvoted, .. }) => {
-            let agents = Vec::from_iter(outvoted.iter().map(ToString::to_string));
-            format!("Runs of task {task} disagree: {} outvoted", agents.join(", "))
-        }
+        Event::AgentCleared(AgentCleared { project, .. }) => format!("Cleared for the unchecked work of {project}"),
         Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
             format!("Task {shard} will move from {agent} to {target} unless it has started")
         }

@@ -179,7 +179,7 @@ pub struct Job {
     /// Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provisional_failures: Option<ProvisionalFailures>,
-    /// The first 32 agents that the job has set aside, because its tasks fail there and succeed elsewhere.
+    /// The first 32 agents that the job has ever set aside, because its tasks failed there and succeeded elsewhere.
     /// `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<NamedAgent>,
@@ -243,7 +243,7 @@ impl Job {
         Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
     }
 
-    /// Returns whether the job's results are spot-checked. Those of tasks are only on request.
+    /// Returns whether the job's results are checked. Those of tasks are only on request.
     pub fn is_verifiable(&self) -> bool {
         !has_tasks(&self.kind) || self.verification.is_some()
     }

@@ -75,7 +75,7 @@ pub fn job(
 }
 
 fn provisional_failures(id: JobId, world: &World) -> Option<ProvisionalFailures> {
-    let failures = || world.scheduler.provisional().of_job(id).flat_map(|(_, suspicion)| suspicion.failures());
+    let failures = || world.scheduler.provisional_failures(id);
     let first = failures().min_by_key(|failure| failure.recorded)?;
     Some(ProvisionalFailures { count: failures().count() as u64, detail: super::task::attempt_failure(first)?.detail })
 }

@@ -114,7 +114,7 @@ fn row_bytes(change: &RetiredChange) -> usize {
         RowOutcome::Abandoned(Abandonment::Reported(reported)) => reported.text.len(),
         RowOutcome::Abandoned(_) => 0,
     };
-    rows.iter().map(|row| size_of::<TaskRow>() + heap_bytes(row)).sum()
+    rows.iter().map(|row| size_of::<TaskRow>() + size_of_val(&row.confirmed_by[..]) + heap_bytes(row)).sum()
 }
 
 #[derive(Debug, Default)]

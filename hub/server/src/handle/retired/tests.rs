@@ -61,6 +61,8 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         has_succeeded,
         outcome: RowOutcome::Result([7].into()),
         origin: None,
+        program: None,
+        confirmed_by: Vec::new(),
     });
     queue(jobs, [RetiredChange::AddRows(rows.collect())]);
 }

@@ -86,7 +86,7 @@ fn ms_between(start: Option<Timestamp>, end: Option<Timestamp>) -> Option<u64> {
 fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
     Some(match reason {
         RequeueReason::HandedBack | RequeueReason::HeldBack | RequeueReason::Moved => return None,
-        RequeueReason::TaskFailed | RequeueReason::Probed | RequeueReason::AgentExcluded => AttemptOutcome::TaskFailed,
+        RequeueReason::TaskFailed | RequeueReason::Probed => AttemptOutcome::TaskFailed,
         RequeueReason::OutOfMemory => AttemptOutcome::OutOfMemory,
         RequeueReason::Failed => AttemptOutcome::Failed,
         RequeueReason::Rejected => AttemptOutcome::Rejected,
@@ -119,7 +119,7 @@ mod tests {
     fn outcomes_have_the_names_that_the_manual_lists() {
         for reason in RequeueReason::ALL {
             let expected = match reason {
-                RequeueReason::Probed | RequeueReason::AgentExcluded => Some("task_failed"),
+                RequeueReason::Probed => Some("task_failed"),
                 _ if reason.is_attempt() => Some(reason.name()),
                 _ => None,
             };

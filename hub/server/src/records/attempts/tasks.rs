@@ -96,7 +96,7 @@ impl<'a> TaskAttempts<'a> {
 fn known_since(ended: &EndedAttempt) -> EventIndex {
     match ended.start {
         // An interrupted attempt is recorded anew when its logs arrive, but has existed since its assignment.
-        Some(start) if !ended.reason.follows_result() && ended.reason != RequeueReason::Compared => start.index,
+        Some(start) if !ended.reason.follows_result() => start.index,
         _ => ended.recorded,
     }
 }

@@ -10,7 +10,7 @@ use crate::storage::blobs::Owner;
 use forge_adapters::command::{Log, Slice, TaskResult};
 use forge_api::task_log::{LogChunk, LogSource, LogStream};
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, AttemptNumber, JobId, LeaseId, NodeId, ProjectId, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, JobId, LeaseId, NodeId, ProjectId, RequeueReason, ShardIndex};
 use forge_projections::{RowOutcome, TaskRow};
 use forge_protocol::log::{LogPart, LogRequest, Stream, part_at};
 use futures::TryStreamExt;
@@ -45,10 +45,12 @@ pub struct Found {
     running: Option<Running>,
     /// Whether no further result can be recorded for the task.
     is_closed: bool,
-    /// Whether the task's last attempt has failed provisionally.
+    /// Whether the task has a result that awaits a second opinion.
     is_provisional: bool,
     /// Whether verification may still replace the task's result.
     is_replaceable: bool,
+    /// The agents that the job has outvoted, or `None` if it is not verified.
+    outvoted: Option<Vec<AgentId>>,
 }
 
 /// Looks up a task. Of two attempts that race, it prefers the one that the client is `following`, and else the older.
@@ -59,8 +61,6 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {job}")))?;
     let batch_first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(batch_first));
-    // A copy would only repeat the log.
-    let grants = grants.filter(|(_, grant)| grant.role.is_work() || Some(grant.number) == following);
     // `false` sorts before `true`, so the followed attempt is the minimum.
     let running = grants.min_by_key(|(_, grant)| Some(grant.number) != following).map(|(agent, grant)| Running {
         lease: LeaseId { job, shard: batch_first, attempt: grant.attempt },
@@ -74,15 +74,15 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
         running_task(world, lease) == task
             && (batch_first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
     };
-    let mut provisional = world.scheduler.provisional().of_job(job).flat_map(|(_, suspicion)| suspicion.failures());
     Ok(Found {
         project: record.project(),
         job,
         task,
         running: running.filter(|running| has_logs(running.lease)),
         is_closed: record.ended.is_some(),
-        is_provisional: provisional.any(|failure| failure.lease.shard == task),
+        is_provisional: world.scheduler.history(job, task).claims.has_votes(),
         is_replaceable: record.withholds_results() && record.ended.is_none(),
+        outvoted: record.task_verification().map(|verification| verification.outvoted.clone()),
     })
 }
 
@@ -94,6 +94,12 @@ pub async fn read(
     cursor: Cursor,
     only: Option<AttemptNumber>,
 ) -> Result<LogChunk, Problem> {
+    let may_run_again = (task.is_provisional || task.is_replaceable) && only.is_none();
+    let only = match (only, cursor.attempt) {
+        // Its copies would only repeat the log.
+        (None, Some(followed)) if is_compared(requester, &task, followed).await? => Some(followed),
+        _ => only,
+    };
     if let Some(Running { lease, number, agent, node }) = task.running
         && only.is_none_or(|only| only == number)
     {
@@ -108,7 +114,6 @@ pub async fn read(
     }
     let hub = requester.hub.clone();
     let project = task.project;
-    let may_run_again = (task.is_provisional || task.is_replaceable) && only.is_none();
     let chunk = match on_thread(move || hub.retired().scan(|reader| recorded(reader, &task, only)).map_err(unreadable))
         .await?
     {
@@ -118,13 +123,23 @@ pub async fn read(
     Ok(LogChunk { complete: chunk.complete && !may_run_again, ..chunk })
 }
 
+/// Returns whether an attempt has succeeded in a verified job, and has not been outvoted.
+async fn is_compared(requester: &Requester, found: &Found, number: AttemptNumber) -> Result<bool, Problem> {
+    let Some(outvoted) = &found.outvoted else { return Ok(false) };
+    let hub = requester.hub.clone();
+    let Found { job, task, .. } = *found;
+    let find = move |reader: &Reader| reader.last_attempt(job, task, |ended| ended.number == number);
+    let ended = on_thread(move || hub.retired().scan(find).map_err(unreadable)).await?;
+    Ok(ended.is_some_and(|ended| ended.reason == RequeueReason::Compared && !outvoted.contains(&ended.agent)))
+}
+
 enum Recorded {
     Result(AttemptNumber, Arc<[u8]>),
     Nothing { is_final: bool },
 }
 
 /// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended
-/// or has failed provisionally.
+/// or awaits a second opinion.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     // If the task's row does not answer the request, search the attempts of the task that actually ran. For a reused

@@ -71,7 +71,6 @@ impl TaskTable {
             let sample = hub.progress().samples().get(lease, Instant::now());
             Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
         });
-        let provisional = world.scheduler.provisional().of_job(id).flat_map(|(_, suspicion)| suspicion.failures());
         Ok(Arc::new(TaskTable {
             id,
             job: job.clone(),
@@ -81,7 +80,7 @@ impl TaskTable {
             agents: world.agents.clone(),
             leases: leases.collect(),
             live: live.collect(),
-            provisional: provisional.cloned().collect(),
+            provisional: world.scheduler.provisional_failures(id).cloned().collect(),
         }))
     }
 
