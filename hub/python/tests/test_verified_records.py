@@ -1,4 +1,4 @@
-"""What clients and later jobs get to see of results that are withheld or disputed."""
+"""What clients and later jobs get to see of results that are withheld, disputed or recalled."""
 
 import signal
 
@@ -10,10 +10,11 @@ import forge_hub
 
 @pytest.fixture
 def team(tmp_path, monkeypatch):
-    """A team's hub with one agent, as the current context."""
+    """A team's hub with two agents, as the current context."""
     with Cluster() as started:
         started.start_team()
         started.add_agent()
+        started.add_agent("a2", "--software rare")
         monkeypatch.chdir(tmp_path)
         monkeypatch.setenv("FORGE_CONFIG_DIR", started.variables["FORGE_CONFIG_DIR"])
         yield started
@@ -40,6 +41,10 @@ def reused_count(team, job):
     return team.get(f"/v1/jobs/{job}")["progress"]["reused"]
 
 
+def assurances(team, job):
+    return [task["assurance"] for task in team.get(f"/v1/jobs/{job}/tasks")["data"]]
+
+
 def test_no_reader_sees_a_result_before_its_job_is_verified(team, member):
     # Task 0 succeeds, while task 1 keeps the job from ending.
     program = """sh -c 'echo 42 > out; cat fields; sleep {n}'"""
@@ -57,8 +62,9 @@ def test_no_reader_sees_a_result_before_its_job_is_verified(team, member):
         assert get("tasks?sort=finished")["data"] == []
         assert [column["name"] for column in get("tasks/summary")["columns"]] == ["n"]
         assert get("shards")["data"][0]["attempts"][-1]["outcome"] == "compared"
-        with pytest.raises(forge_hub.NotFoundError):
-            get("tasks/0/files/out")
+        for path in ("tasks/0/files/out", "tasks/0/files/out?of_attempt=1"):
+            with pytest.raises(forge_hub.NotFoundError):
+                get(path)
         assert member._transport.request("GET", f"/v1/jobs/{job}/tasks/0/files").data == b""
         events = member.request("GET", "/v1/events?type=result.received,blob.recorded")["data"]
         assert {event["type"] for event in events} <= {"blob.recorded"}
@@ -94,17 +100,62 @@ def test_values_appear_only_when_their_job_is_verified(team, member):
 
 
 def test_verified_job_reuses_only_what_was_verified_as_strictly(team):
-    team.add_agent("a2")
     job = run(team, "-- true")
     for mode, expected in [("standard", 0), ("redundant:20", 0), ("redundant:20", 1), ("standard", 1), ("none", 1)]:
         job = run(team, f"--reuse {job} --verify {mode} -- true")
         assert reused_count(team, job) == expected, mode
 
 
-def test_dispute_without_a_majority_says_what_differed(team):
-    team.add_agent("a2")
-    job = run(team, "--verify standard --each n=1..2 -- date +%s%N", 3)
-    (dispute,) = team.get(f"/v1/jobs/{job}/disputes")["data"]
-    votes = [(result["agrees_with_first"], result["outvoted"]) for result in dispute["results"]]
-    assert votes == [(True, False), (False, False)]
-    assert dispute["differences"] == [{"product": "stdout", "name": None, "change": "changed"}]
+def test_job_with_one_machine_is_refused_or_waits_for_a_second(team):
+    line = "--verify standard --software rare -- echo 42"
+    assert "needs a second machine" in team.sh(f"! forge run {line} 2>&1")
+    job = run(team, f"--detach --allow-wait {line}")
+    wait_until(lambda: "another machine to check" in str(team.get(f"/v1/jobs/{job}")["waiting_reason"]))
+    team.add_agent("a3", "--software rare")
+    team.forge(f"job wait {job}")
+    assert assurances(team, job) == ["confirmed"]
+
+
+def test_disputed_task_fails_alone_and_its_copies_can_be_saved(team, member):
+    program = "sh -c 'od -N{n} /dev/urandom | tee out'"
+    job = run(team, f"--verify redundant:100 --each n=0,16 --output out --save results -- {program}", 3)
+    assert len(list((team.folder / "results").rglob("out"))) == 1
+    shown = team.forge(f"job show {job}")
+    assert ": file `out`\n" in shown
+    assert f"forge job result {job} --copies 1 --save DIR" in shown
+
+    team.forge(f"job result {job} --copies 1 --save copies")
+    files = {path.read_text() for path in (team.folder / "copies").rglob("out")}
+    assert len(files) == 2
+    assert {path.read_text() for path in (team.folder / "copies").glob("*.stdout")} == files
+
+    retry = member.job(job).retry()
+    wait_until(retry.done)
+    assert reused_count(team, retry.id) == 1
+    for each in (job, retry.id):
+        assert assurances(team, each) == ["confirmed", "disputed"]
+        summary = team.get(f"/v1/jobs/{each}")["verification"]["summary"]
+        assert summary == "1 of 2 tasks confirmed by another machine; 1 disputed; stdout not compared"
+
+
+def test_late_verdict_reaches_reused_rows_and_dependent_jobs(team):
+    team.add_agent("a3", "--hostname faulty --software faulty --launcher 'env ERROR=1'")
+    program = "-- sh -c 'echo 42$ERROR'"
+    first = run(team, f"--software faulty {program}")
+    reusing = run(team, f"--software faulty --reuse {first} {program}")
+    child = run(team, f"--after {first}=in -- true")
+    grandchild = run(team, f"--after {child}=in -- true")
+    waiting = run(team, f"--after {first}= -- true")
+    team.forge(f"--yes job delete {child}")
+    assert "ASSURANCE" not in team.forge(f"job result {first}")
+
+    run(team, f"--verify redundant:100 --each n=1..6 {program}")
+    assert (reused_count(team, reusing), assurances(team, reusing)) == (1, ["recalled"])
+    assert "recalled" in team.forge(f"job result {first}")
+    assert "later outvoted" in team.forge(f"job show {reusing}")
+    assert f"inputs come from the recalled job {first}" in team.forge(f"job show {grandchild}")
+    assert "recall" not in team.get(f"/v1/jobs/{waiting}")
+
+    team.forge(f"job retry {grandchild} --failed --after {waiting}=in")
+    retry = team.json("job show last")
+    assert (retry["progress"]["reused"], retry.get("recall")) == (0, None)

@@ -13,7 +13,7 @@ from cluster import Cluster
 import forge_hub
 from forge_hub import Client, ForgeWarning, InvalidRequestError, JobFailedError
 
-BETWEEN = r"task 0 differs between .*a\d+.* and .*a\d+.*: "
+BETWEEN = r"its result differs between .*a\d+.* and .*a\d+.*: "
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,8 @@ def test_functions_and_programs_are_confirmed(fleet: Client) -> None:
     assert (calls.result(), call.result(), program.result()[0].log()) == ([1, 2], 3, "4\n")
     for job in (calls, call, program):
         status = job.status()
-        assert status["verification"] == {"independence": "provider", "outvoted": [], "withheld": False}
+        assert re.fullmatch(r"(\d) of \1 tasks? confirmed by another provider", status["verification"]["summary"])
+        assert {task.assurance for task in job.tasks()} == {"confirmed"}
         assert status["result"]["verification"] == {"spot_checked": status["progress"]["total"], "structural": 0}
 
 
@@ -55,13 +56,13 @@ def test_random_function_says_what_differed_and_so_does_its_retry(fleet: Client)
     with pytest.raises(JobFailedError, match=f"{BETWEEN}value; it also differs on [^,]*\nhint: seed"):
         job.result()
     assert job.status()["wrong_results"] == 0
-    with pytest.raises(JobFailedError, match="not reproducible"):
+    with pytest.raises(JobFailedError, match=BETWEEN):
         job.retry().result()
 
 
-def test_skipped_checks_cause_a_warning(hub: Client) -> None:
-    with pytest.warns(ForgeWarning, match="skipped 1 of its spot checks"):
-        assert hub.options(verify="standard").map(abs, [-1]) == [1]
+def test_task_without_a_product_is_not_confirmed(fleet: Client) -> None:
+    with pytest.warns(ForgeWarning, match="0 of 1 task confirmed .*; 1 produced nothing to compare"):
+        assert fleet.options(verify="standard").run("true").result()[0].assurance == "unchecked"
 
 
 def test_open_jobs_and_unisolated_calls_are_refused(hub: Client, host: Client) -> None:
@@ -76,10 +77,8 @@ def test_open_jobs_and_unisolated_calls_are_refused(hub: Client, host: Client) -
 
 def test_single_run_prints_confirmed_stdout_once(team: Cluster) -> None:
     assert team.forge("run --verify standard -- sh -c 'echo no; exit 7'", code=7) == "no"
-    assert team.forge("run --verify standard -- echo yes") == "yes"
-    shown = team.forge("job show last")
-    assert "1 of 1 task confirmed" in shown
-    assert "only one provider" in shown
+    done = team.run(["forge", "run", "--verify", "standard", "--", "echo", "yes"])
+    assert (done.stdout, done.stderr) == ("yes\n", "1 of 1 task confirmed by another machine\n")
 
 
 def test_single_run_withholds_disputed_stdout(team: Cluster) -> None:
@@ -87,7 +86,7 @@ def test_single_run_withholds_disputed_stdout(team: Cluster) -> None:
     assert (done.returncode, done.stdout) == (125, ""), done.stderr
     for shown in (done.stderr, team.forge("job show last")):
         assert re.search(f"{BETWEEN}stdout", shown), shown
-        assert "results withheld" in shown
+        assert "1 disputed" in shown
         assert "seed all random numbers" in shown
 
 

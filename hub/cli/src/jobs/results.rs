@@ -42,12 +42,8 @@ pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
 
 /// Warns if a job's result has been recalled. The result document itself does not say so.
 pub fn warn_if_recalled(job: &Job) {
-    if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) {
-        let id = &job.id;
-        warn(&format!(
-            "{id} was recalled: it contains unchecked results from an agent that was later proven wrong; run it again \
-             with `forge job retry {id}`"
-        ));
+    if let Some(recall) = super::verification::recall(job) {
+        warn(&format!("{} was {recall}", job.id));
     }
 }
 

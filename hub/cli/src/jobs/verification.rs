@@ -1,13 +1,8 @@
 //! How a job's results were checked, and what the checks have found.
 
-use crate::session::Session;
-use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, Format};
-use forge_api::dispute::Disputes;
 use forge_api::job::{Job, JobResult};
 use forge_api::readable::{counted, grouped};
-use forge_api::task_verification::describe_undecided;
-use forge_client::Request;
 
 /// Describes how a job's result was checked, with any doubts about it first.
 pub fn describe(job: &Job) -> Vec<String> {
@@ -24,60 +19,64 @@ pub fn print(format: Format, job: &Job) {
     }
 }
 
-/// Says what differed, and between which machines, if the job has failed because a task is not reproducible.
-pub async fn disputes(session: &Session, job: &Job) -> Result<Vec<String>, Failure> {
-    if !job.has_unconfirmed_task() {
-        return Ok(Vec::new());
-    }
-    let disputes: Disputes = session.client.json(Request::get(format!("/v1/jobs/{}/disputes", job.id))).await?;
-    Ok(describe_undecided(&disputes).iter().map(|line| output::escaped_line(line)).collect())
+/// Says why a job is recalled and what to do about it, if it is.
+pub fn recall(job: &Job) -> Option<String> {
+    let recall = job.recalled()?;
+    let steps = output::join(&recall.suggestions, "", |step| format!("\n{}", step.for_cli()));
+    Some(format!("recalled: {}{steps}", recall.detail))
+}
+
+/// Returns the one line that says what was checked of a verified job's tasks.
+fn summary(job: &Job) -> Option<String> {
+    Some(output::escaped_line(job.verification.as_ref()?.summary.as_ref()?))
+}
+
+fn has_skipped_checks(job: &Job) -> bool {
+    job.result.as_ref().is_some_and(|result| result.skipped_checks > 0)
 }
 
 fn doubts(job: &Job) -> Vec<String> {
-    let mut lines = Vec::new();
+    let mut lines = Vec::from_iter(recall(job));
     let Some(result) = &job.result else { return lines };
-    if result.recalled_index.is_some() {
-        let reason = "recalled: contains unchecked results from an agent that was later proven wrong";
-        lines.push(format!("{reason}\nrun it again with `forge job retry {}`", job.id));
-    }
     if result.unconfirmed {
         lines.push("unconfirmed: no anchor or second provider was available".into());
     }
     if result.skipped_checks > 0 {
-        lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));
+        let skipped = format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check"));
+        lines.push(summary(job).unwrap_or(skipped));
     }
     lines
 }
 
 fn findings(job: &Job) -> Vec<String> {
+    if let Some(line) = summary(job) {
+        // With skipped checks, the line is one of the doubts.
+        return if has_skipped_checks(job) { Vec::new() } else { vec![line] };
+    }
     let mut lines = match &job.result {
-        Some(result) if job.is_verifiable() => coverage(job, result),
+        Some(result) if job.tasks().is_none() => coverage(result),
         _ => Vec::new(),
     };
     if let Some(count @ 1..) = job.wrong_results {
         lines.push(format!("{} caught and discarded", counted(count, "wrong result")));
     }
-    if let Some(verification) = &job.verification {
-        lines.extend(verification.notes(job.state.is_final()).iter().map(|note| output::escaped_line(note)));
-    }
     lines
 }
 
-/// Says how much of a result was checked, and how much of the rest may be wrong.
-fn coverage(job: &Job, result: &JobResult) -> Vec<String> {
-    let (unit, scope) = if job.tasks().is_some() { ("task", "in this job") } else { ("shard", "on this hub") };
+/// Says how much of a built-in kind's result was checked, and how much of the rest may be wrong.
+fn coverage(result: &JobResult) -> Vec<String> {
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
     let mut lines = vec![match checked {
-        0 => format!("plausibility checks only; no {unit}s were spot-checked"),
-        _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, unit)),
+        0 => "plausibility checks only; no shards were spot-checked".into(),
+        _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, "shard")),
     }];
     // A bound above 1% usually just means that there have been few spot checks.
     if let Ok(bound) = result.error_bound.parse::<f64>()
         && bound <= 0.01
         && checked < total
     {
-        lines.push(format!("error rate {scope}: at most {:.2}% (95% confidence)", 100.0 * bound));
+        lines.push(format!("error rate on this hub: at most {:.2}% (95% confidence)", 100.0 * bound));
     }
     lines
 }

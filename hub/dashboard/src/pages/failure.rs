@@ -4,15 +4,13 @@ use super::command::retry::field;
 use crate::components::sentence;
 use crate::session::Session;
 use crate::spec_form;
-use forge_api::dispute::Disputes;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
 use forge_api::remedy::{RaisedLimit, Suggestion};
-use forge_api::task_verification::describe_undecided;
 use maud::{Markup, html};
 
 /// Renders why the job failed and what to do next, or why it was cancelled.
-pub async fn section(session: &Session, job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Markup {
+pub fn section(session: &Session, job: &Job, error: &JobError, explanation: Option<&Explanation>) -> Markup {
     if job.state == JobState::Cancelled {
         return html! {
             section #failure class="empty" {
@@ -21,14 +19,12 @@ pub async fn section(session: &Session, job: &Job, error: &JobError, explanation
             }
         };
     }
-    let disputes = disputes(session, job).await;
     let retry = error.suggestions.iter().find_map(|step| step.retry.as_deref());
     html! {
         section #failure class="failure with-sidebar" {
             div {
                 h2 { "Cause" }
                 p { (sentence(&error.detail)) }
-                @for dispute in &disputes { p { (sentence(dispute)) } }
                 @if !error.detail.contains(&error.code) { p class="muted small" { "Error code " code { (error.code) } } }
                 // The error above quotes only the start of the failed attempt's output, so offer all of it.
                 @if let Some(last) = explanation.and_then(|explanation| explanation.last_failure.as_ref()) {
@@ -44,17 +40,6 @@ pub async fn section(session: &Session, job: &Job, error: &JobError, explanation
                 @if session.may_change_job(job) { (control(job, retry)) }
             }
         }
-    }
-}
-
-/// Says what differed, and between which machines, if a task is not reproducible.
-async fn disputes(session: &Session, job: &Job) -> Vec<String> {
-    if !job.has_unconfirmed_task() {
-        return Vec::new();
-    }
-    match session.api.get::<Disputes>(format!("/v1/jobs/{}/disputes", job.id)).await {
-        Ok(disputes) => describe_undecided(&disputes),
-        Err(problem) => vec![format!("the differences could not be loaded: {}", problem.detail)],
     }
 }
 

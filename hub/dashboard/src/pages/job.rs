@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
 use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
-use forge_api::job::{Job, JobResult, JobState};
+use forge_api::job::{Job, JobResult, JobState, Recall};
 use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
@@ -78,10 +78,10 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         } @else if !is_final && job.waiting_for.is_empty() {
             (progress(&session, &job))
         }
-        @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref()).await) }
+        @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref())) }
         // Dependencies come first while they may explain why nothing has run. Otherwise they go further down.
         @if !is_final || job.progress.total == 0 { (dependencies) }
-        @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
+        @if let Some(recall) = &job.recall { (recall_notice(recall)) }
         (result.header)
         @if is_stalled { (scheduling) }
         (tasks)
@@ -234,11 +234,12 @@ fn progress(session: &Session, job: &Job) -> Markup {
     html! { div #progress class="progress" { (stats.stats()) (progress_bar(job)) } }
 }
 
-fn recall_notice() -> Markup {
+fn recall_notice(recall: &Recall) -> Markup {
     html! {
         section #recalled class="failure" {
             h2 { "Recalled" }
-            p { "This result contains unchecked results from an agent that was later proven wrong. Retry the job." }
+            p { (sentence(&recall.detail)) }
+            (failure::steps(&recall.suggestions))
         }
     }
 }
@@ -310,15 +311,15 @@ fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
 
 /// Renders how the job's results were checked, and what the checks found.
 fn verification(job: &Job) -> Markup {
+    if let Some(summary) = job.verification.as_ref().and_then(|verification| verification.summary.as_ref()) {
+        return html! { section #verification { h2 { "Verification" } p { (sentence(summary)) } } };
+    }
     let result = job.result.as_ref();
     let wrong_results = job.wrong_results.unwrap_or(0);
     let is_unconfirmed = result.is_some_and(|result| result.unconfirmed);
     let skipped_checks = result.map_or(0, |result| result.skipped_checks);
     let rows = Properties::new()
-        .add(
-            format!("Completed {}s", unit_of(job)),
-            link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)),
-        )
+        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if(wrong_results > 0, "Wrong results caught", grouped(wrong_results))
         .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available")
@@ -330,9 +331,7 @@ fn verification(job: &Job) -> Markup {
         section #verification {
             h2 { "Verification" }
             (rows)
-            @if let Some(verification) = &job.verification {
-                @for note in verification.notes(job.state.is_final()) { p class="muted small" { (sentence(&note)) } }
-            } @else if result.is_some_and(|result| result.verification.structural > 0) {
+            @if result.is_some_and(|result| result.verification.structural > 0) {
                 p class="muted small" { "Shards that were not spot-checked passed plausibility checks only." }
             } @else if !job.state.is_final() {
                 p class="muted small" { "Spot checks are visible only to operators until the job finishes." }

@@ -1,5 +1,6 @@
 //! What differs between runs of a task that disagree.
 
+use crate::set_aside::NamedAgent;
 use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -46,9 +47,10 @@ pub struct ProductDifference {
 pub struct DisputedRun {
     pub agent: String,
     pub host: Option<String>,
+    pub cpu_class: Option<String>,
     /// The attempt's number.
     pub attempt: u16,
-    /// Whether a majority had another result.
+    /// Whether a majority with the same class of CPU had another result.
     pub outvoted: bool,
     pub agrees_with_first: bool,
 }
@@ -57,13 +59,48 @@ pub struct DisputedRun {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TaskDispute {
     pub task: u32,
-    /// The run that was checked, followed by its copies.
+    /// The runs, starting with those that had the most frequent result.
     pub results: Vec<DisputedRun>,
     /// Up to 50 differences between the first run and the first that disagrees with it, if they have ended alike.
     pub differences: Vec<ProductDifference>,
     /// How those two runs have ended, if that differs.
     #[schema(example = "exit 0, but exit 1")]
     pub outcomes: Option<String>,
+}
+
+impl TaskDispute {
+    /// Says what differed, as in `differs between node1 (a7) and node2 (a9): stdout`.
+    pub fn describe(&self) -> String {
+        let (agreeing, differing): (Vec<_>, Vec<_>) = self.results.iter().partition(|run| run.agrees_with_first);
+        // The differences are those of the first result that disagrees.
+        let (compared, others) = differing.split_at(differing.len().min(1));
+        let mut line = format!("differs between {} and {}", self.machines(&agreeing), self.machines(compared));
+        let mut differences = Vec::from_iter(self.outcomes.clone());
+        differences.extend(self.differences.iter().map(|difference| match &difference.name {
+            Some(name) => format!("{} `{name}`", difference.product),
+            None => difference.product.to_string(),
+        }));
+        if !differences.is_empty() {
+            line += &format!(": {}", differences.join(", "));
+        }
+        if !others.is_empty() {
+            line += &format!("; it also differs on {}", self.machines(others));
+        }
+        line
+    }
+
+    /// Lists the machines of some runs, with their classes of CPU unless all runs had the same.
+    fn machines(&self, runs: &[&DisputedRun]) -> String {
+        let has_mixed_classes = self.results.iter().any(|run| run.cpu_class != self.results[0].cpu_class);
+        let names = runs.iter().map(|run| {
+            let machine = NamedAgent { agent: run.agent.clone(), host: run.host.clone().unwrap_or_default() };
+            match &run.cpu_class {
+                Some(class) if has_mixed_classes => format!("{machine} with CPU class {class}"),
+                _ => machine.to_string(),
+            }
+        });
+        Vec::from_iter(names).join(", ")
+    }
 }
 
 /// A job's first 199 disputes and its last one, in the order in which they ended.

@@ -10,7 +10,7 @@ use crate::resources::Resources;
 use crate::schema;
 use crate::set_aside::{NamedAgent, ProvisionalFailures};
 use crate::task_verification::TaskVerification;
-use forge_event::{Credits, FailureCode, JobId, JobSubmitted, Timestamp};
+use forge_event::{Credits, JobId, JobSubmitted, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -123,10 +123,17 @@ pub struct JobResult {
     /// Whether the result depends on a shard that only one provider computed, because no anchor or second provider was
     /// available to confirm it.
     pub unconfirmed: bool,
-    /// Present if the result contains unchecked results from an agent that was later proven wrong, so the job should
-    /// be rerun. It is the log index of the latest such verdict.
+    /// Present if the job has a `recall`. It is the log index of the latest verdict behind that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recalled_index: Option<u64>,
+}
+
+/// Why a job's results should be computed again.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Recall {
+    #[schema(example = "its inputs come from the recalled job j1790")]
+    pub detail: String,
+    pub suggestions: Vec<Suggestion>,
 }
 
 /// Why a job failed.
@@ -200,6 +207,9 @@ pub struct Job {
     pub plan_digest: Option<String>,
     pub result: Option<JobResult>,
     pub error: Option<JobError>,
+    /// Absent unless a verdict against an agent has recalled some of the job's results, or those that it builds on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recall: Option<Recall>,
     /// Wrong shard results that validation or a spot check caught in this job, and that were discarded. Absent until
     /// the job finishes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -248,9 +258,15 @@ impl Job {
         !has_tasks(&self.kind) || self.verification.is_some()
     }
 
-    /// Returns whether the job has failed because a task's result was not confirmed. Its disputes may say why.
-    pub fn has_unconfirmed_task(&self) -> bool {
-        has_tasks(&self.kind) && self.error.as_ref().is_some_and(|error| error.code == FailureCode::Unconfirmed.name())
+    /// Returns the job's `recall`, also if the hub reports only its `recalled_index`, as release 0.2 does.
+    pub fn recalled(&self) -> Option<Recall> {
+        if self.recall.is_none() && self.result.as_ref()?.recalled_index.is_some() {
+            return Some(Recall {
+                detail: "it contains results from a discredited agent".into(),
+                suggestions: Vec::new(),
+            });
+        }
+        self.recall.clone()
     }
 
     /// Returns the group that this job stands for in a collapsed list.
@@ -262,7 +278,7 @@ impl Job {
     /// Builds the response to `POST /v1/jobs`. It depends only on the submission, so a retry gets identical bytes.
     pub fn at_submission(id: JobId, submitted: &JobSubmitted, at: Timestamp) -> Job {
         let verification = if has_tasks(&submitted.kind) && submitted.asks_for_verification() {
-            Some(TaskVerification { independence: None, outvoted: Vec::new(), withheld: true })
+            Some(TaskVerification { summary: None, independence: None, outvoted: Vec::new(), withheld: true })
         } else {
             None
         };
@@ -297,6 +313,7 @@ impl Job {
             plan_digest: None,
             result: None,
             error: None,
+            recall: None,
             wrong_results: None,
             created_index: id.0,
             updated_index: id.0,

@@ -181,19 +181,12 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
                 ),
             ]
         }
+        Failure::Unconfirmed if forge_adapters::has_tasks(&job.submitted.kind) => of_cause(Cause::Unconfirmed),
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
             row!("see what the agents reported", "forge logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
         ],
-        Failure::NotReproducible(_) => vec![
-            row!("seed all random numbers, and keep times, host names and absolute paths out of the results"),
-            row!(
-                "if the machines differ in CPUs or libraries, require software that only like machines declare",
-                "--software NAME",
-                "hub.options(software=...)"
-            ),
-            retry("if only two machines took part, connect a third that can break the tie, then retry"),
-        ],
+        Failure::NotReproducible(_) => of_cause(Cause::Disputed),
         Failure::Internal(fault) => vec![
             row!("ask an operator to report the bug", "forge audit events {fault}"),
             retry("retry, in case the bug depends on timing"),
@@ -307,6 +300,18 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
         }
         Cause::TooManyOutputs => row!("put the files into an archive, and declare that as the output"),
         Cause::NotStarted => row!("check that the agents can run the program and install what it needs"),
+        Cause::Disputed => {
+            return vec![
+                row!("seed all random numbers, and keep times, host names and absolute paths out of the results"),
+                row!(
+                    "if the machines differ in CPUs or libraries, require software that only like machines declare",
+                    "--software NAME",
+                    "hub.options(software=...)"
+                ),
+                row!("if only two machines took part, connect a third that can break the tie, then retry"),
+            ];
+        }
+        Cause::Unconfirmed => row!("connect an independent machine that can run the job, then retry"),
         Cause::OutOfDisk => return of_code(FailureCode::InputsTooLarge),
         Cause::Unknown => return Vec::new(),
         Cause::Lost => return of_code(FailureCode::Lost),

@@ -9,6 +9,7 @@ use crate::job::JobState;
 use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, credits, rounded_to, span};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
+use crate::task_verification::Assurance;
 use forge_adapters::command::number;
 use forge_adapters::results::format::supported;
 use serde_json::Value;
@@ -221,6 +222,12 @@ impl Table<Task> {
         table.add(status("detail", Some("DETAIL")).wide(), |task| Cell::of(task.detail.clone()));
         let phase_heading = if summary.counts.running > 0 { Some("PHASE") } else { None };
         table.add(status("phase", phase_heading), |task| Cell::of(task.phase.map(|phase| phase.name())));
+        let assurance = if summary.by_assurance.keys().all(|assurance| *assurance == Assurance::Unchecked) {
+            status("assurance", None)
+        } else {
+            Column { is_numeric: false, ..measurement("assurance", "ASSURANCE", "Assurance", "") }
+        };
+        table.add(assurance, |task| Cell::of(task.assurance.map(Assurance::name)));
         table.with_distinct_names()
     }
 }
@@ -353,6 +360,6 @@ mod tests {
         let heading = table.csv_heading();
         let row = table.csv_rows(&[task]);
         assert!(heading.starts_with("task,params.state,n,state,cause,exit_code,signal,fields.n,note,"), "{heading}");
-        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,\n");
+        assert_eq!(row, "0,\"NY, US\",007,queued,,,,0.1,\"'=a\nb\",,,,,,,,,,\n");
     }
 }

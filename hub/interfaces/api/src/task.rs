@@ -8,6 +8,7 @@ use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, grouped, span};
 use crate::remedy::Suggestion;
 use crate::set_aside::AgentFailure;
+use crate::task_verification::Assurance;
 use crate::text;
 use crate::tree::FileEntry;
 use forge_adapters::command::{
@@ -16,6 +17,7 @@ use forge_adapters::command::{
 use forge_event::named;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// Maximum length of a failure's `detail`, which may quote a path.
@@ -81,6 +83,10 @@ named! {
         Lost = "lost",
         /// No agent could start the program, or deliver its result.
         NotStarted = "not_started",
+        /// The copies of a verified task differ, and too few agree on any result.
+        Disputed = "disputed",
+        /// The task's result had to be confirmed, but no other machine could run it.
+        Unconfirmed = "unconfirmed",
         ..
     }
 }
@@ -124,6 +130,8 @@ pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
     pub task: u32,
     pub state: TaskState,
+    /// Null unless the task has succeeded or failed.
+    pub assurance: Option<Assurance>,
     /// Null unless the task is running.
     #[schema(value_type = Option<crate::schema::Phase>)]
     pub phase: Option<Phase>,
@@ -163,6 +171,9 @@ pub struct Task {
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
     pub output_count: u32,
+    /// Whether the task has failed in a verified job, and has output that only `of_attempt` returns. Absent if not.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub outputs_withheld: bool,
     /// The folder for the task's version of a file on which tasks differ. Absent unless the spec has a `workdir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
@@ -382,6 +393,10 @@ impl TaskColumn {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskSummary {
     pub counts: TaskProgress,
+    /// The number of tasks with each `assurance` that occurs.
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, u64>)]
+    pub by_assurance: BTreeMap<Assurance, u64>,
     /// The failed tasks, grouped by cause, with the largest group first.
     pub failures: Vec<FailureGroup>,
     /// Up to 8 provisional failures, which differ from each other and from `failures`. Absent if there are none.
@@ -395,7 +410,7 @@ pub struct TaskSummary {
     pub discarded: Option<DiscardedSummary>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.
     pub columns: Vec<TaskColumn>,
-    /// False if the job is so large that `failures` or `columns` cover only its first tasks. `counts` covers all.
+    /// False if the job is so large that the other fields cover only its first tasks. `counts` covers all.
     pub complete: bool,
 }
 
@@ -403,11 +418,12 @@ pub struct TaskSummary {
 pub const SCAN_TASKS_MAX: u64 = 1_000_000;
 
 /// The columns that every job's tasks can be sorted by. The others are written `params.NAME` and `fields.NAME`.
-pub const SORT_COLUMNS: [&str; 13] = [
+pub const SORT_COLUMNS: [&str; 14] = [
     "task",
     "finished",
     "random",
     "state",
+    "assurance",
     "cause",
     "exit_code",
     "duration_ms",

@@ -13,6 +13,7 @@ from typing import Any
 
 from ..errors import CallError, WorkerError, hints
 from ..jobs import _lacks
+from ..jobs._tasks import withheld_hints
 from ..project import _environment
 from . import _returned
 from ._core import PythonCore, error_origins
@@ -77,7 +78,7 @@ def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
 
 
 def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-    fixes = hints(row or _REMEDIES.get(cause, {}))
+    fixes = hints(row or _REMEDIES.get(cause, {})) + withheld_hints(job.id, row or {})
     if not (job.is_single or job.is_pool) and job.known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
     subject = "the call" if job.is_single else f"call {item}"

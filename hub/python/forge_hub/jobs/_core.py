@@ -52,13 +52,14 @@ class JobCore:
 
     def warn_of_doubts(self) -> None:
         result = self.status["result"] or {}
-        if result.get("recalled_index"):
-            reason = "it contains unchecked results from an agent that was later proven wrong"
-            warn(f"job {self.id} was recalled: {reason}; run it again with `retry()`")
-        if "verification" in self.status and (skipped := result.get("skipped_checks")):
-            warn(f"job {self.id} skipped {skipped:,} of its spot checks: no eligible agent")
-        if outvoted := self.status.get("verification", {}).get("outvoted"):
-            warn(f"job {self.id} discarded the results of {machine_names(outvoted)}, which other machines outvoted")
+        # A hub of release 0.2 sends neither `recall` nor `summary`.
+        if recall := self.status.get("recall"):
+            warn("; ".join([f"job {self.id} was recalled: {recall['detail']}", *hints(recall)]))
+        elif result.get("recalled_index"):
+            warn(f"job {self.id} was recalled; run it again with `retry()`")
+        verification = self.status.get("verification")
+        if verification and (result.get("skipped_checks") or verification["outvoted"]):
+            warn(f"job {self.id}: {plain(verification.get('summary') or 'some checks were skipped or have failed')}")
 
     def error(self) -> JobError:
         """Return the exception for the job, which has failed or been cancelled."""

@@ -130,7 +130,7 @@ class Job(Generic[T]):
         self._core.status = self._core.transport.json("PATCH", self._core.path, body=body)
 
     def retry(self, **options: Any) -> Self:
-        """Submit a failed or cancelled job again, and return the new job.
+        """Submit a failed, cancelled or recalled job again, and return the new job.
 
         Tasks that succeeded are not run again, but are part of the new job's result.
 
@@ -173,21 +173,13 @@ class Job(Generic[T]):
             "Result": (status.get("result") or {}).get("summary"),
             "Error": (status.get("error") or {}).get("detail"),
             "Set aside": self._machines_set_aside() or None,
-            "Verification": self._describe_verification(),
+            "Verification": status.get("verification", {}).get("summary"),
+            "Recalled": status.get("recall", {}).get("detail"),
         }
         return _display.card(_display.link(f"Job {self.id}", self.url), facts)
 
     def _machines_set_aside(self) -> str:
         return machine_names(self._core.status.get("set_aside", []))
-
-    def _describe_verification(self) -> str | None:
-        if not (verification := self._core.status.get("verification")):
-            return None
-        if not (result := self._core.status["result"]):
-            return "Results withheld" if verification["withheld"] else None
-        confirmed = result["verification"]["spot_checked"]
-        total = self._core.status["progress"]["total"]
-        return f"{confirmed:,} of {total:,} confirmed by another {verification['independence']}"
 
     def _refresh(self) -> None:
         """Try once to update the status. Displaying a job must not fail or wait for a hub to come back."""

@@ -18,7 +18,7 @@ from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hin
 from ..files import _blobs
 from ..transport import _program
 from ..transport._transport import Transport
-from ._core import JobCore, machine_names
+from ._core import JobCore
 from ._job import Job
 from ._output import log_chunks
 
@@ -46,6 +46,8 @@ class Task:
         Its number, from 0.
     state : str
         ``queued``, ``running``, ``succeeded``, ``failed`` or ``cancelled``.
+    assurance : str or None
+        ``confirmed``, ``unchecked``, ``disputed`` or ``recalled``, once it has succeeded or failed.
     params : dict of str to str
         Its parameters.
     fields : dict
@@ -76,6 +78,7 @@ class Task:
     phase: str | None = field(repr=False)
     live: dict[str, Any] | None = field(repr=False, compare=False)
     attempt: int | None = field(repr=False)
+    assurance: str | None = field(repr=False, compare=False)
     _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
     _job: JobCore = field(repr=False, compare=False)
 
@@ -108,7 +111,8 @@ class Task:
         return _blobs.read(self._job.transport, url, self.digests[path]).getvalue()
 
 
-_COLUMNS = ("state", "cause", "detail", "exit_code", "signal", "duration_ms", "cpu_ms", "peak_memory_bytes", "agent")
+_MEASUREMENTS = ("duration_ms", "cpu_ms", "peak_memory_bytes")
+_COLUMNS = ("state", "cause", "detail", "exit_code", "signal", *_MEASUREMENTS, "agent", "assurance")
 
 
 def _row(task: Task) -> dict[str, Any]:
@@ -142,6 +146,8 @@ class TaskTable(list[Task]):
 
     def _repr_html_(self) -> str:
         brief = dict.fromkeys(("cause", "exit_code", "signal", "cpu_ms", "peak_memory_bytes"))
+        if all(task.assurance in (None, "unchecked") for task in self):
+            brief["assurance"] = None
         rows = [_row(task) | brief | {"state": _display.badge(task.state)} for task in self[: _display.ROWS_MAX]]
         return _display.table(rows, len(self))
 
@@ -153,10 +159,6 @@ class TaskCore(JobCore):
         error = super().error()
         if self.status.get("verification", {}).get("withheld"):
             error.detail += "; its unverified results are withheld"
-        if error.code == "unconfirmed":
-            for dispute in self.transport.json("GET", f"{self.path}/disputes")["data"]:
-                if not any(run["outvoted"] for run in dispute["results"]):
-                    error.detail += f"\n  {_describe_dispute(dispute)}"
         if not isinstance(error, JobFailedError) or not self.status["progress"]["failed"]:
             return error
         groups = self.transport.json("GET", f"{self.path}/tasks/summary")["failures"]
@@ -166,8 +168,9 @@ class TaskCore(JobCore):
             lines.append(f"  task {group['tasks'][0]}{more}: {group['detail']}")
         if groups:
             first = groups[0]["tasks"][0]
-            written = self.transport.json("GET", f"{self.path}/tasks/{first}")["stderr_bytes"] or 0
-            start = max(0, written - STDERR_BYTES_MAX)
+            row = self.transport.json("GET", f"{self.path}/tasks/{first}")
+            error.fixes[:0] = withheld_hints(self.id, row)
+            start = max(0, (row["stderr_bytes"] or 0) - STDERR_BYTES_MAX)
             if tail := _read_log(self.transport, f"{self.path}/tasks/{first}/log", "stderr", start).strip():
                 lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
         fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
@@ -236,19 +239,12 @@ class TaskJob(Job[T]):
         return {"failed_only": True}
 
 
-def _describe_dispute(dispute: Mapping[str, Any]) -> str:
-    agreeing = machine_names(run for run in dispute["results"] if run["agrees_with_first"])
-    differing = [run for run in dispute["results"] if not run["agrees_with_first"]]
-    differences = [dispute["outcomes"]] if dispute.get("outcomes") else []
-    for each in dispute["differences"]:
-        differences.append(f"{each['product']} `{each['name']}`" if each["name"] else each["product"])
-    # The differences are those of the first result that disagrees.
-    line = f"task {dispute['task']} differs between {agreeing} and {machine_names(differing[:1])}"
-    if differences:
-        line += f": {', '.join(differences)}"
-    if len(differing) > 1:
-        line += f"; it also differs on {machine_names(differing[1:])}"
-    return line
+def withheld_hints(job_id: str, row: Mapping[str, Any]) -> list[str]:
+    """Say how to get the output that a task has left when it failed in a verified job, if there is any."""
+    if not row.get("outputs_withheld"):
+        return []
+    command = f"forge job result {job_id} --copies {row['task']} --save DIR"
+    return [f"unverified output is not delivered; save each machine's copy: `{command}`"]
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:

@@ -5,16 +5,15 @@ use forge_api::checkpoint::Resumption;
 use forge_api::explain::Reason;
 use forge_api::file::{InputFile, OCTET_STREAM};
 use forge_api::job::{
-    Job, JobCredits, JobError, JobResult, JobState, Progress, TaskProgress, Verification, WaitingReason,
+    Job, JobCredits, JobError, JobResult, JobState, Progress, Recall, TaskProgress, Verification, WaitingReason,
 };
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
 use forge_api::set_aside::{NamedAgent, ProvisionalFailures};
-use forge_api::task_verification::{Independence, TaskVerification};
 use forge_api::{advice, submit, text};
 use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
 use forge_projections::explain::{Explainer, Supplies, message};
-use forge_projections::jobs::{self, Job as JobRecord};
+use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 use serde_json::{Map, Value};
@@ -49,7 +48,7 @@ pub fn job(
             .iter()
             .map(|excluded| NamedAgent { agent: excluded.agent.to_string(), host: excluded.host.clone() })
             .collect(),
-        verification: task_verification(job),
+        verification: super::verification::of_tasks(id, job, world),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         advice: reservation_advice(job).unwrap_or_default(),
@@ -65,6 +64,9 @@ pub fn job(
             detail: message::of_job(id, failure),
             suggestions: remedies(id, job, adapters),
         }),
+        recall: Explainer(world)
+            .recall(id, job)
+            .map(|(detail, remedy)| Recall { detail, suggestions: vec![remedy.into()] }),
         wrong_results: job.ended.map(|_| job.wrong_result_count),
         updated_index: last_change(job, world).0,
         ended_index: job.ended.map(|index| index.0),
@@ -78,23 +80,6 @@ fn provisional_failures(id: JobId, world: &World) -> Option<ProvisionalFailures>
     let failures = || world.scheduler.provisional_failures(id);
     let first = failures().min_by_key(|failure| failure.recorded)?;
     Some(ProvisionalFailures { count: failures().count() as u64, detail: super::task::attempt_failure(first)?.detail })
-}
-
-fn task_verification(job: &JobRecord) -> Option<TaskVerification> {
-    let verification = job.task_verification()?;
-    let independence = match verification.independence {
-        _ if job.hold.is_none() => None,
-        jobs::Independence::Provider => Some(Independence::Provider),
-        jobs::Independence::Machine => Some(Independence::Machine),
-        jobs::Independence::Run => Some(Independence::Run),
-    };
-    let mut outvoted = Vec::new();
-    for agent in &verification.outvoted {
-        let mut results = verification.disputes.iter().flat_map(|dispute| &dispute.results);
-        let host = results.find(|result| result.agent == *agent).map(|result| result.host.clone());
-        outvoted.push(NamedAgent { agent: agent.to_string(), host: host.unwrap_or_default() });
-    }
-    Some(TaskVerification { independence, outvoted, withheld: job.withholds_results() })
 }
 
 /// Adds `metadata`, `inputs` and `request`.

@@ -9,6 +9,7 @@ mod pool;
 mod project;
 mod task;
 mod usage;
+mod verification;
 
 pub use agent::{agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, provider};
 pub use cluster::{outages, payout, retention, verification_settings};

@@ -66,10 +66,15 @@ pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
     match &row.outcome {
         _ if row.has_succeeded => None,
         RowOutcome::Cancelled => None,
-        RowOutcome::Abandoned(why @ Abandonment::Reported(_)) => {
-            Some(TaskFailure::new(Cause::NotStarted, &message::of_task(why)))
+        RowOutcome::Abandoned(why) => {
+            let cause = match why {
+                Abandonment::Reported(_) => Cause::NotStarted,
+                Abandonment::Lost { .. } | Abandonment::Crashed => Cause::Lost,
+                Abandonment::Disputed => Cause::Disputed,
+                Abandonment::Unconfirmed => Cause::Unconfirmed,
+            };
+            Some(TaskFailure::new(cause, &message::of_task(why)))
         }
-        RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
         RowOutcome::Result(_) => task_result(row).map(TaskFailure::of_result),
     }
 }

@@ -63,6 +63,9 @@ pub enum Verb {
         /// Save the last checkpoint of each task instead of its outputs
         #[arg(long, requires = "save", conflicts_with = "failed")]
         checkpoints: bool,
+        /// Save the unverified files and stdout of each attempt at this task, to compare them
+        #[arg(long, value_name = "TASK", requires = "save", conflicts_with_all = ["failed", "checkpoints", "plot"])]
+        copies: Option<u32>,
         /// Draw a built-in kind's result in this SVG file: a histogram, loss curve, map or heatmap
         #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "failed", "checkpoints"])]
         plot: Option<PathBuf>,
@@ -107,7 +110,7 @@ pub enum Verb {
         /// Job or group ID, name, or `last`
         id: String,
     },
-    /// Resubmit a job that failed, was cancelled or has results from an agent proven wrong
+    /// Resubmit a job that failed, was cancelled or has been recalled
     Retry(change::Retry),
     /// Put one task into a local folder, with its inputs, command, seed and software
     Reproduce(reproduce::Reproduce),
@@ -194,6 +197,9 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Result { id, plot: Some(file), .. } => plot::run(session, &id, &file).await,
         Verb::Result { id, save: Some(folder), checkpoints: true, .. } => {
             tasks::checkpoints::save(session, &*get(session, &id).await?, &folder).await
+        }
+        Verb::Result { id, save: Some(folder), copies: Some(task), .. } => {
+            save::copies::save(session, &id, task, &folder).await
         }
         Verb::Result { id, save, failed: false, .. } if ids::is_group(&id) => {
             group::show(session, &id, save.as_deref()).await

@@ -132,13 +132,12 @@ async fn follow(
     };
     // `map(Ok)` holds back a failure to save until all output has been relayed.
     let (job, task) = try_join(relay_until_finished(session, id, live), wait_and_save.map(Ok)).await?;
-    if job.progress.succeeded + job.progress.failed > 0 {
+    // A disputed task has no result of its own, and so no stdout.
+    let has_result = matches!(task, Ok(Some(Task { duration_ms: Some(_), .. })));
+    if has_result || job.progress.succeeded > 0 {
         relay(session, &job, held).await?;
     }
     verification::print(format, &job);
-    for dispute in verification::disputes(session, &job).await? {
-        output::warn(&dispute);
-    }
     if format == Format::Id {
         output::out(&format!("{id}\n"));
     }

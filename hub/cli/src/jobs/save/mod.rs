@@ -1,6 +1,7 @@
 //! `--save`: downloads the files of a job, of its tasks or of a group into a folder, or copies them to a bucket.
 
 mod changes;
+pub mod copies;
 mod folder;
 mod links;
 mod names;
@@ -219,7 +220,7 @@ impl Save {
     }
 
     /// Saves `outputs`, which belong to the task at `url`. `query` is empty for the task's outputs, or selects its
-    /// checkpoint.
+    /// checkpoint or one of its attempts.
     async fn add_files(
         &self,
         session: &Session,

@@ -69,7 +69,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let warning = losses::undelivered(job);
     let discarded = losses::discarded(&summary);
     let groups = summary.failures;
-    let mut failures = verification::disputes(session, job).await?;
+    let mut failures = Vec::new();
     let mut help = Vec::new();
     let mut example_tasks = Vec::new();
     let settings = command_output::settings(job);
@@ -109,7 +109,9 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
     if job.state == JobState::Failed && (!is_caused_by_tasks || never_started) {
         // Something else has stopped the job, such as its deadline.
-        help.extend(explain::remedies(job));
+        let mut remedies = explain::remedies(job);
+        remedies.retain(|remedy| !help.contains(remedy));
+        help.extend(remedies);
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
         let failed_only = true;
         let retry = Suggestion::retry(

@@ -47,8 +47,12 @@ pub fn note_discarded(format: Format, job: &Job, line: &str) {
     }
 }
 
-/// Says how to get the files of a task that has failed, if it has kept any that it did not declare.
+/// Says how to get the files of a task that has failed, if they are withheld or were not declared.
 pub fn kept_files(id: &str, task: &Task) -> Option<String> {
+    if task.outputs_withheld {
+        let command = format!("forge job result {id} --copies {} --save DIR", task.task);
+        return Some(format!("unverified output is not delivered; save each machine's copy: {command}"));
+    }
     let (first, others) = task.undeclared_outputs.split_first()?;
     let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
     let first = output::escaped_line(first);

@@ -118,6 +118,8 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
     let count = if state == TaskState::Failed { tasks.failed } else { tasks.succeeded };
     if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
         format!("the results of {id} have not been verified")
+    } else if job.verification.is_some() && tasks.failed > 0 && (count == 0 || state == TaskState::Failed) {
+        "the failed tasks of a verified job deliver none".into()
     } else if count == 0 && tasks.failed > 0 {
         format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
     } else if count == 0 {

@@ -20,6 +20,7 @@ use forge_api::readable::{about, binary_bytes, counted, span};
 use forge_api::shard::Shard;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
+use forge_api::task_verification::Assurance;
 use forge_api::tree::FileEntry;
 use forge_api::{Problem, text};
 use maud::{Markup, html};
@@ -133,10 +134,12 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
         let limit = task.memory_limit_bytes.map(binary_bytes);
         html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
     };
+    let assurance = task.assurance.filter(|assurance| *assurance != Assurance::Unchecked || job.verification.is_some());
     let attempts_url = format!("/jobs/{}/shards/{}", job.id, task.task);
     task.live
         .as_ref()
         .map_or_else(Properties::new, live_stats)
+        .add_if_some("Assurance", assurance.map(|assurance| label(assurance.name())))
         .add_if_some("Exit code", task.exit_code)
         .add_if_some("Signal", task.signal)
         .add_if_some("Duration", task.duration_ms.map(span))
@@ -162,6 +165,12 @@ fn problems(job: &Job, task: &Task) -> Markup {
                 h2 { (cause_label(job, cause)) }
                 @if let Some(detail) = &task.detail { p { (sentence(detail)) } }
                 div class="muted" { (failure::steps(&task.suggestions)) }
+                @if task.outputs_withheld {
+                    p class="muted" {
+                        "Unverified output is not delivered. To save each machine’s copy, run "
+                        code { "forge job result " (job.id) " --copies " (task.task) " --save DIR" } "."
+                    }
+                }
                 p class="muted" {
                     "To try it on your own machine, run " code { "forge job reproduce " (job.id) "." (task.task) } "."
                 }

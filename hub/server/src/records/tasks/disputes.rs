@@ -7,8 +7,10 @@ use crate::records::unreadable;
 use forge_adapters::command::TaskResult;
 use forge_api::Problem;
 use forge_api::dispute::{DIFFERENCES_MAX, DisputedRun, Disputes, TaskDispute};
-use forge_event::{AttemptNumber, ShardIndex};
+use forge_api::task::{LISTED_OUTPUTS_MAX, one_line};
+use forge_event::{Abandonment, AttemptNumber, ShardIndex};
 use forge_projections::jobs::{Dispute, DisputedResult};
+use forge_projections::{RowOutcome, TaskRow};
 use std::sync::Arc;
 
 /// One run of a task that has a result.
@@ -22,8 +24,18 @@ struct TaskRun {
 /// # Errors
 /// If the task rows or the blobs that they refer to cannot be read.
 pub fn list(rows: Rows<'_>) -> Result<Disputes, Problem> {
-    let explained = disputes_of(rows.table).iter().map(|dispute| explain(rows, dispute));
+    let explained = disputes_of(rows.table).iter().map(|dispute| explain(rows, dispute, usize::MAX));
     Ok(Disputes { data: explained.collect::<Result<_, Problem>>()? })
+}
+
+/// Says what differed between the copies of a disputed task. Returns `None` for any other, or if that is not known.
+pub(super) fn detail(rows: Rows<'_>, row: &TaskRow, outputs_max: usize) -> Option<String> {
+    if row.outcome != RowOutcome::Abandoned(Abandonment::Disputed) {
+        return None;
+    }
+    let dispute = disputes_of(rows.table).iter().rfind(|dispute| dispute.task == row.task)?;
+    let explained = explain(rows, dispute, outputs_max.max(LISTED_OUTPUTS_MAX)).ok()?;
+    Some(one_line(&format!("its result {}", explained.describe())))
 }
 
 fn disputes_of(table: &TaskTable) -> &[Arc<Dispute>] {
@@ -33,12 +45,13 @@ fn disputes_of(table: &TaskTable) -> &[Arc<Dispute>] {
     }
 }
 
-/// Returns the position of the first result that disagrees with the one that was checked.
+/// Returns the position of the first result that disagrees with the most frequent one.
 fn first_dissent(dispute: &Dispute) -> usize {
     dispute.results.iter().position(|result| result.product != dispute.results[0].product).unwrap_or(0)
 }
 
-fn explain(rows: Rows<'_>, dispute: &Dispute) -> Result<TaskDispute, Problem> {
+/// Explains a dispute. It lists no differences between runs that have more than `outputs_max` files.
+fn explain(rows: Rows<'_>, dispute: &Dispute, outputs_max: usize) -> Result<TaskDispute, Problem> {
     let task = dispute.task;
     let mut explained = TaskDispute { task, results: Vec::new(), differences: Vec::new(), outcomes: None };
     let mut runs = Vec::new();
@@ -47,14 +60,18 @@ fn explain(rows: Rows<'_>, dispute: &Dispute) -> Result<TaskDispute, Problem> {
         explained.results.push(DisputedRun {
             agent: result.agent.to_string(),
             host: if result.host.is_empty() { None } else { Some(result.host.clone()) },
+            cpu_class: if result.cpu_class.is_empty() { None } else { Some(result.cpu_class.clone()) },
             attempt: run.as_ref().map_or(result.attempt, |run| run.number),
-            outvoted: result.is_outvoted,
+            outvoted: result.is_outvoted && !result.is_blameless,
             agrees_with_first: result.product == dispute.results[0].product,
         });
         runs.push(run);
     }
     if let (Some(first), Some(second)) = (&runs[0], &runs[first_dissent(dispute)]) {
         explained.outcomes = differences::of_outcomes(&first.result, &second.result);
+        if first.result.outputs.count().max(second.result.outputs.count()) > outputs_max {
+            return Ok(explained);
+        }
         explained.differences =
             differences::of_products(task, &first.result, &second.result, rows.blobs).map_err(blob_problem)?;
         explained.differences.truncate(DIFFERENCES_MAX);

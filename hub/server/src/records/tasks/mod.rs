@@ -3,6 +3,7 @@
 //! A verified job's rows are on disk before anyone may use them. [`TaskTable`], [`StoredTasks`] and [`value_page`] pass
 //! on only those that the job shows. Logs are not verified, and are always shown.
 
+pub mod assurance;
 mod captions;
 mod checkpoints;
 mod differences;

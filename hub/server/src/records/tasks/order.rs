@@ -126,6 +126,10 @@ impl Column {
             }),
             Column::Common("random") => Some(Key::Number(shuffled(entry.task))),
             Column::Common("state") => Some(Key::Number(rows.state(entry) as u64)),
+            Column::Common("assurance") => {
+                let assurance = entry.row.as_ref().and_then(|row| super::assurance::of(rows.table, row));
+                assurance.map(|assurance| Key::text(assurance.name()))
+            }
             Column::Common("cause") => cause(entry).map(|cause| Key::text(cause.name())),
             Column::Common("agent") => rows.attempt(entry)?.map(|(agent, _)| Key::Number(agent.0)),
             Column::Common("attempt") => rows.attempt(entry)?.map(|(_, attempt)| Key::Number(attempt.into())),

@@ -1,6 +1,7 @@
 //! The overview of a job's tasks: their counts, their failures and their columns.
 
 use super::table::{Entry, Rows};
+use super::{assurance, disputes};
 use crate::bodies;
 use crate::records::attempts::tasks::agent_failure;
 use crate::records::unreadable;
@@ -42,6 +43,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     // Failures are grouped by cause, exit code, signal and exception type. This is bounded, because codes and signals
     // have 8 bits, and new exception types are no longer told apart after `EXCEPTION_GROUPS_MAX` groups.
     let mut groups = BTreeMap::new();
+    let mut by_assurance = BTreeMap::new();
     let mut discards = Discards::default();
     let mut complete = true;
     let mut bytes = 0;
@@ -51,6 +53,9 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
             break;
         }
         let row = row?;
+        if let Some(assurance) = assurance::of(rows.table, &row) {
+            *by_assurance.entry(assurance).or_insert(0) += 1;
+        }
         if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &bodies::task_failure(&row) {
             let mut key = group_key(failure);
             if groups.len() >= EXCEPTION_GROUPS_MAX && !groups.contains_key(&key) {
@@ -61,7 +66,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 exit_code: *exit_code,
                 signal: *signal,
                 count: 0,
-                detail: failure.detail.clone(),
+                detail: disputes::detail(rows, &row, usize::MAX).unwrap_or_else(|| failure.detail.clone()),
                 suggestions: bodies::task_remedies(&row, *cause),
                 tasks: Vec::new(),
             });
@@ -99,6 +104,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     let discarded = discards.summarize(rows, counts.succeeded)?;
     Ok(TaskSummary {
         counts,
+        by_assurance,
         failures,
         provisional_failures,
         set_aside,

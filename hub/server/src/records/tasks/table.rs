@@ -3,6 +3,7 @@
 use super::captions::Captions;
 use super::checkpoints::{self, LastCheckpoint};
 use super::plans::{TaskPlans, tasks_of};
+use super::{assurance, disputes};
 use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
@@ -20,6 +21,7 @@ use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
+use forge_projections::verification::Verification;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use serde_json::{Map, Value};
 use std::cell::RefCell;
@@ -41,6 +43,7 @@ pub struct TaskTable {
     /// The job's tasks, or `None` until it has been planned.
     tasks: Option<TaskList>,
     agents: forge_projections::agents::Agents,
+    pub(super) verification: Verification,
     /// The latest attempt of each task that is assigned.
     leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
     /// The resource usage of the attempts whose programs have started.
@@ -78,6 +81,7 @@ impl TaskTable {
             is_final: job.ended.is_some(),
             tasks: tasks_of(job),
             agents: world.agents.clone(),
+            verification: world.verification.clone(),
             leases: leases.collect(),
             live: live.collect(),
             provisional: world.scheduler.provisional_failures(id).cloned().collect(),
@@ -436,8 +440,11 @@ impl<'a> Rows<'a> {
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
-        if entry.row.is_none()
-            && self.table.job.withholds_results()
+        if let Some(row) = &entry.row {
+            task.assurance = assurance::of(self.table, row);
+            task.outputs_withheld = assurance::withholds_outputs(self, row)?;
+            task.detail = disputes::detail(self, row, outputs_max).or(task.detail);
+        } else if self.table.job.withholds_results()
             && self.reader.row(self.table.id, entry.task).map_err(unreadable)?.is_some()
         {
             task.detail = Some("its result is withheld, because the job has not been verified".into());

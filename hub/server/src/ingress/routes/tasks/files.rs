@@ -4,6 +4,7 @@ use super::{open, wants_checkpoint};
 use crate::ingress::download::Download;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
+use crate::records::tasks::assurance;
 use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use forge_api::Problem;
@@ -39,6 +40,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 /// runs it.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
         ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
         ("Range" = Option<String>, Header)),
@@ -46,6 +48,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;
+    let attempt = request.parse_parameter("of_attempt", str::parse::<u16>)?;
     let of_checkpoint = wants_checkpoint(&request)?;
     let project = table.job.project();
     let find = move |entries| {
@@ -53,7 +56,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
             .ok_or_else(|| Problem::not_found(format!("output `{path:.256}` of task {number} of job {id}")))
     };
     table
-        .query(&request, move |rows| find(rows.files(&rows.entry(number)?, of_checkpoint)?))
+        .query(&request, move |rows| find(rows.files(&assurance::entry(rows, number, attempt)?, of_checkpoint)?))
         .await?
         .send(request, view, Owner::Project(project))
         .await
@@ -64,15 +67,19 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 /// Their contents follow one another in the order of the task's `outputs`, which have their sizes and digests.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),
     responses(Download), security(("key" = ["read-jobs"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;
+    let attempt = request.parse_parameter("of_attempt", str::parse::<u16>)?;
     let of_checkpoint = wants_checkpoint(&request)?;
     let project = table.job.project();
     table
-        .query(&request, move |rows| Ok(Download::of_tree(&rows.files(&rows.entry(number)?, of_checkpoint)?)))
+        .query(&request, move |rows| {
+            Ok(Download::of_tree(&rows.files(&assurance::entry(rows, number, attempt)?, of_checkpoint)?))
+        })
         .await?
         .send(request, view, Owner::Project(project))
         .await

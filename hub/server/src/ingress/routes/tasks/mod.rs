@@ -14,7 +14,7 @@ use crate::ingress::view::View;
 use crate::records::blobs::{bytes_of, read_slice};
 use crate::records::tasks::order::{Filter, Listing, Order};
 use crate::records::tasks::value_page::{Cursor, LINGER, ValuePage, Values};
-use crate::records::tasks::{TaskTable, overview};
+use crate::records::tasks::{TaskTable, assurance, overview};
 use crate::storage::blobs::Owner;
 use axum::body::Body;
 use axum::extract::Path;
@@ -34,7 +34,7 @@ use std::sync::Arc;
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "jobs",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
-        ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `random` (a fixed order whose first pages are a fair sample), `state`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
+        ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `random` (a fixed order whose first pages are a fair sample), `state`, `assurance`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
         PageParams),
     responses((status = 200, body = Page<Task>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -61,6 +61,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns one task of a job, with all its outputs.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
+        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Also list the files of the task's last checkpoint"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
     responses((status = 200, body = Task)), security(("key" = ["read-jobs"])))]
@@ -74,8 +75,11 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     }
     let table = TaskTable::of(&view.job(&request, &id)?)?;
     let number = table.number(&n)?;
+    let attempt = request.parse_parameter("of_attempt", str::parse::<u16>)?;
     let lists_checkpoint = wants_checkpoint(&request)?;
-    let task = table.query(&request, move |rows| rows.whole_task(&rows.entry(number)?, lists_checkpoint)).await?;
+    let task = table
+        .query(&request, move |rows| rows.whole_task(&assurance::entry(rows, number, attempt)?, lists_checkpoint))
+        .await?;
     Ok(view.json(table.index, &task))
 }
 

@@ -1,0 +1,77 @@
+//! What has been checked of a job's tasks.
+
+use forge_api::readable::{counted, grouped};
+use forge_api::set_aside::NamedAgent;
+use forge_api::task_verification::{Independence, TaskVerification};
+use forge_event::JobId;
+use forge_projections::World;
+use forge_projections::jobs::{self, CheckCounts, Job};
+
+/// Describes the verification of a job's tasks, or returns `None` if it has none.
+pub(super) fn of_tasks(id: JobId, job: &Job, world: &World) -> Option<TaskVerification> {
+    let state = job.task_verification()?;
+    let independence = match state.independence {
+        jobs::Independence::Provider => Independence::Provider,
+        jobs::Independence::Machine => Independence::Machine,
+        jobs::Independence::Run => Independence::Run,
+    };
+    let outvoted = outvoted(state);
+    let mut phrases = vec![coverage(id, job, world, independence)];
+    phrases.extend(caveats(job, state));
+    phrases.extend(outvoted.iter().map(|machine| format!("{machine} was outvoted")));
+    Some(TaskVerification {
+        summary: Some(phrases.join("; ")),
+        independence: if job.hold.is_some() { Some(independence) } else { None },
+        outvoted,
+        withheld: job.withholds_results(),
+    })
+}
+
+/// Returns the machines that were outvoted, other than by another class of CPU.
+fn outvoted(state: &jobs::TaskVerification) -> Vec<NamedAgent> {
+    let mut machines = Vec::new();
+    for agent in &state.outvoted {
+        let mut results = state.disputes.iter().flat_map(|dispute| &dispute.results);
+        let lost = results.find(|result| result.agent == *agent && result.is_outvoted);
+        if lost.is_none_or(|result| !result.is_blameless) {
+            let host = lost.map(|result| result.host.clone()).unwrap_or_default();
+            machines.push(NamedAgent { agent: agent.to_string(), host });
+        }
+    }
+    machines
+}
+
+fn coverage(id: JobId, job: &Job, world: &World, independence: Independence) -> String {
+    if job.ended.is_none() {
+        return "results appear once the whole job has been verified".into();
+    }
+    if job.withholds_results() {
+        return "results withheld: the job ended before they were verified".into();
+    }
+    // An imported job has only the tally of its spot checks.
+    let confirmed = job.confirmed_task_count().max(world.verification.of_job(id).confirmed_count);
+    let total = job.shard_count - job.skipped_count();
+    format!("{} of {} confirmed by another {independence}", grouped(confirmed), counted(total, "task"))
+}
+
+fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
+    let CheckCounts { disputed, skipped, empty, .. } = state.counts;
+    let mut phrases = Vec::new();
+    if disputed > 0 {
+        phrases.push(format!("{} disputed", grouped(disputed)));
+    }
+    if skipped > 0 {
+        phrases.push(format!("{} skipped for lack of an independent machine", counted(skipped, "check")));
+    }
+    if empty > 0 {
+        phrases.push(format!("{} produced nothing to compare", grouped(empty)));
+    }
+    let is_command = job.submitted.kind == forge_adapters::command::KIND;
+    if is_command && job.tasks().is_some_and(|tasks| tasks.policy.is_stdout_a_log) {
+        phrases.push("stdout not compared".into());
+    }
+    if state.has_mixed_classes {
+        phrases.push("compared across CPU classes".into());
+    }
+    phrases
+}
