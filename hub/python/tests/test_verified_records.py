@@ -138,7 +138,7 @@ def test_disputed_task_fails_alone_and_its_copies_can_be_saved(team, member):
         assert summary == "1 of 2 tasks confirmed by another machine; 1 disputed; stdout not compared"
 
 
-def test_late_verdict_reaches_reused_rows_and_dependent_jobs(team):
+def test_verdict_reaches_dependent_jobs_and_bars_the_machine_until_it_is_cleared(team):
     team.add_agent("a3", "--hostname faulty --software faulty --launcher 'env ERROR=1'")
     program = "-- sh -c 'echo 42$ERROR'"
     first = run(team, f"--software faulty {program}")
@@ -159,3 +159,8 @@ def test_late_verdict_reaches_reused_rows_and_dependent_jobs(team):
     team.forge(f"job retry {grandchild} --failed --after {waiting}=in")
     retry = team.json("job show last")
     assert (retry["progress"]["reused"], retry.get("recall")) == (0, None)
+
+    assert "OUTVOTED IN" in team.forge("agent list")
+    assert "forge agent clear" in team.sh("! forge run --software faulty -- true 2>&1")
+    assert "outvoted_in" not in team.json(f"agent clear faulty {team.project}")
+    run(team, "--software faulty -- true")

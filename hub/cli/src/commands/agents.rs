@@ -9,7 +9,7 @@ use forge_api::Code;
 use forge_api::agent::{Agent, AgentStatus, Provider};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{counted, credits, slowdown};
-use forge_api::requests::{JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest};
+use forge_api::requests::{ClearanceRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest};
 use forge_api::resources::Reserved;
 use forge_client::{Body, Request, path};
 use std::path::PathBuf;
@@ -66,6 +66,14 @@ pub enum Verb {
         #[arg(long)]
         disable: bool,
     },
+    /// Let an outvoted agent have a project's unchecked work again
+    Clear {
+        /// Agent ID, host name, or `last`
+        id: String,
+        /// ID or name of the project in which it was outvoted
+        #[arg(value_name = "PROJECT")]
+        outvoted_in: String,
+    },
     /// Permanently remove an agent and disconnect it
     Remove {
         #[command(flatten)]
@@ -117,6 +125,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     field!("ACCEPTED", accepted),
     field!("FAILED", failed),
     wide_if(column("SET ASIDE BY", set_aside_count), |agent| agent.set_aside_by.is_empty()),
+    wide_if(column("OUTVOTED IN", outvoting_projects), |agent| agent.outvoted_in.is_empty()),
     column("SLOWDOWN", relative_latency),
     field!("RELEASE", release),
     wide(column("DISK", |agent| cell(agent.reserved_disk()))),
@@ -158,6 +167,7 @@ const DETAILS: &[Column<Agent>] = &[
     column("results", results),
     column("under review", |agent| join(&agent.reviews, "\n", |review| review.to_string())),
     column("set aside by", |agent| join(&agent.set_aside_by, "\n", |by| format!("{} at {}", by.job, by.at))),
+    column("outvoted", |agent| join(&agent.outvoted_in, "\n", ToString::to_string)),
     column("slowdown", relative_latency),
     wide(field!("token", enrolment)),
     wide(field!("signed", signed)),
@@ -248,6 +258,11 @@ fn set_aside_count(agent: &Agent) -> String {
     if agent.set_aside_by.is_empty() { NONE.into() } else { counted(agent.set_aside_by.len() as u64, "job") }
 }
 
+fn outvoting_projects(agent: &Agent) -> String {
+    let names = join(&agent.outvoted_in, ", ", |outvoted| outvoted.project_name.clone());
+    if names.is_empty() { NONE.into() } else { names }
+}
+
 fn results(agent: &Agent) -> String {
     let confirmed = join(agent.confirmed, "", |count| format!(", {count} confirmed"));
     format!("{} accepted{confirmed}, {} failed", agent.accepted, agent.failed)
@@ -308,6 +323,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Quarantine { arguments, disable: false } => change_trust_level(session, "quarantine", arguments).await,
         Verb::Quarantine { arguments, disable: true } => change_trust_level(session, "release", arguments).await,
+        Verb::Clear { id, outvoted_in } => {
+            let id = ids::AGENT.find(client, &id).await?;
+            let request = ClearanceRequest { project: ids::PROJECT.find(client, &outvoted_in).await? };
+            session.print(Request::post(format!("/v1/agents/{id}/clear"), &request), DETAILS).await
+        }
         Verb::Remove { arguments, dishonest, refund } => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;
             let id = ids::AGENT.find(client, &arguments.id).await?;

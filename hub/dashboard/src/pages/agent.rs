@@ -12,7 +12,7 @@ use forge_api::Problem;
 use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{grouped, rounded_to};
-use forge_api::requests::{JustificationRequest, RemovalRequest, SettlementRequest};
+use forge_api::requests::{ClearanceRequest, JustificationRequest, RemovalRequest, SettlementRequest};
 use forge_event::Permission;
 use maud::{Markup, html};
 use serde_json::json;
@@ -87,6 +87,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
                 @if !agent.reviews.is_empty() { (reviews(&session, &agent)) }
+                @if !agent.outvoted_in.is_empty() { (outvoted_in(&session, &agent)) }
                 @if !agent.set_aside_by.is_empty() { (set_aside_by(&session, &agent)) }
                 @if let Some(tasks) = &tasks {
                     (running_tasks(&tasks.running))
@@ -163,6 +164,23 @@ fn reviews(session: &Session, agent: &Agent) -> Markup {
                         label { "Credits to refund" input name="refund" value="0" required inputmode="decimal"; }
                         button { "Refund and release the rest" }
                     }))
+                }
+            }
+        }
+    }
+}
+
+fn outvoted_in(session: &Session, agent: &Agent) -> Markup {
+    html! {
+        section #outvoted {
+            h2 { "Outvoted" }
+            @for outvoted in &agent.outvoted_in {
+                p { (sentence(&format!("it was outvoted {outvoted}"))) }
+                @if session.may_change(Permission::SetPolicy) {
+                    form method="post" action={ "/agents/" (agent.id) "/clear" } {
+                        input type="hidden" name="project" value=(outvoted.project);
+                        button title="Give the agent this project’s unchecked work again" { "Clear" }
+                    }
                 }
             }
         }
@@ -278,12 +296,14 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
     }
 }
 
-/// Drains, undrains, quarantines, releases or removes the agent, or settles a review of its earnings.
+/// Drains, undrains, quarantines, releases, clears or removes the agent, or settles a review of its earnings.
 pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     let path = format!("/v1/agents/{id}/{verb}");
     let next = format!("/agents/{id}");
     if verb == "drain" || verb == "undrain" {
         session.post_and_redirect(&path, &json!({}), &next).await
+    } else if verb == "clear" {
+        session.post_and_redirect(&path, &ClearanceRequest { project: form.get("project").into() }, &next).await
     } else if verb == "settle" {
         let request = SettlementRequest { project: form.get("project").into(), refund: form.get("refund").into() };
         session.post_and_redirect(&path, &request, &next).await

@@ -295,6 +295,7 @@ fn row(session: &Session, agent: &Agent) -> Markup {
                 @if !agent.set_aside_by.is_empty() {
                     small { "set aside by " (counted(agent.set_aside_by.len() as u64, "job")) }
                 }
+                @for outvoted in &agent.outvoted_in { small { "outvoted in " (outvoted.project_name) } }
                 @if agent.is_barred() && !session.shows_credits() { small { (agent.trust_level.name()) } }
             }
             @if session.shows_credits() {

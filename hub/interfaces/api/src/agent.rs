@@ -3,7 +3,7 @@
 use crate::explain::Explanation;
 use crate::resources::{Reserved, Resources};
 use crate::schema;
-use crate::set_aside::SetAsideBy;
+use crate::set_aside::{OutvotedIn, SetAsideBy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -148,6 +148,9 @@ pub struct Agent {
     /// The last 16 jobs that have set the agent aside, newest first. Absent if there are none. Only operators see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside_by: Vec<SetAsideBy>,
+    /// Covers only the projects that the API key may see. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub outvoted_in: Vec<OutvotedIn>,
     /// Earnings that wait for an operator's decision. Absent if there are none. Only operators see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reviews: Vec<Review>,

@@ -11,9 +11,9 @@ use forge_contract::FieldFault;
 use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
 use forge_event::{
-    AgentId, CreditIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
-    ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet, ReviewSettled, Scope,
-    Timestamp, TrustLevel, TrustLevelRequested, UserRole,
+    AgentCleared, AgentId, CreditIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId,
+    PayoutRequested, ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet,
+    ReviewSettled, Scope, Timestamp, TrustLevel, TrustLevelRequested, UserRole,
 };
 use serde_json::Value;
 use std::sync::LazyLock;
@@ -369,6 +369,23 @@ request! {
 pub fn settlement(body: &Value, agent: AgentId) -> Validated<ReviewSettled> {
     let SettlementRequest { project, refund } = Request::read(body)?;
     Ok(ReviewSettled { agent, project: valid(&project), refund: valid(&refund) })
+}
+
+request! {
+    /// Body of `POST /v1/agents/{id}/clear`.
+    pub struct ClearanceRequest {
+        /// The project in which the agent was outvoted.
+        project: String = required(id::<ProjectId>("a project ID", "p4")),
+    }
+}
+
+/// Validates the body of a `ClearanceRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn clearance(body: &Value, agent: AgentId) -> Validated<AgentCleared> {
+    let ClearanceRequest { project } = Request::read(body)?;
+    Ok(AgentCleared { project: valid(&project), agent })
 }
 
 request! {

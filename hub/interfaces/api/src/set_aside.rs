@@ -50,3 +50,22 @@ pub struct SetAsideBy {
     pub job: String,
     pub at: String,
 }
+
+/// A project that gives an agent only verified work, because other machines have outvoted it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct OutvotedIn {
+    pub project: String,
+    pub project_name: String,
+    /// The job in which it was first outvoted.
+    pub job: String,
+    /// The number of confirmed results after which it gets unchecked work again.
+    pub agreements_left: u8,
+}
+
+impl fmt::Display for OutvotedIn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let OutvotedIn { project_name, job, agreements_left, .. } = self;
+        let results = crate::readable::counted((*agreements_left).into(), "more confirmed result");
+        write!(f, "in {job}, so project `{project_name}` gives it only verified work until it has {results}")
+    }
+}

@@ -4,7 +4,7 @@ use forge_api::agent::{
     Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, Review,
     TrustLevelChange,
 };
-use forge_api::set_aside::SetAsideBy;
+use forge_api::set_aside::{OutvotedIn, SetAsideBy};
 use forge_api::text;
 use forge_event::{AgentId, CommandConsent, Credits, EventIndex, ProjectId, ProviderId, Timestamp};
 use forge_projections::World;
@@ -71,6 +71,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         accepted: worker.accepted_count,
         failed: worker.failed_count,
         set_aside_by: Vec::new(),
+        outvoted_in: Vec::new(),
         reviews: Vec::new(),
         position: chain.position(),
         signed: chain.signed,
@@ -109,6 +110,17 @@ pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent
         rates: Vec::new(),
         ..agent(id, record, world)
     }
+}
+
+/// Returns the visible projects that give an agent only verified work.
+pub fn outvoted_in(id: AgentId, world: &World, is_visible: impl Fn(ProjectId) -> bool) -> Vec<OutvotedIn> {
+    let visible = world.scheduler.workers().outvotes(id).filter(|(project, _)| is_visible(*project));
+    Vec::from_iter(visible.map(|(project, outvoted)| OutvotedIn {
+        project: project.to_string(),
+        project_name: world.tenants[project].name.clone(),
+        job: outvoted.job.to_string(),
+        agreements_left: outvoted.agreements_left,
+    }))
 }
 
 /// Returns whether an agent is connected and much slower than its class.

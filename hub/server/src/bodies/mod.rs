@@ -11,7 +11,9 @@ mod task;
 mod usage;
 mod verification;
 
-pub use agent::{agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, provider};
+pub use agent::{
+    agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, outvoted_in, provider,
+};
 pub use cluster::{outages, payout, retention, verification_settings};
 pub use explanation::explanation;
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};

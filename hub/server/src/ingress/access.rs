@@ -63,11 +63,13 @@ impl Access {
 
     /// Describes an agent that the key sees, with as much detail as it may know.
     pub fn describe_agent(self, world: &World, id: AgentId) -> forge_api::agent::Agent {
-        match self.project {
+        let mut agent = match self.project {
             Some(project) if !self.inspects_agents => bodies::agent_for_member(id, project, world),
             _ if self.is_admin => bodies::agent_for_operator(id, world),
             _ => bodies::agent(id, &world.agents[id], world),
-        }
+        };
+        agent.outvoted_in = bodies::outvoted_in(id, world, |project| self.sees_project(project));
+        agent
     }
 
     /// Resolves a project's ID or name. An ID takes precedence, and is not checked for existence.

@@ -14,7 +14,7 @@ use forge_api::agent::{Agent, AgentSummary, Enrolment};
 use forge_api::agent_tasks::AgentTasks;
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{
-    self, EnrolmentRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest,
+    self, ClearanceRequest, EnrolmentRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest,
 };
 use forge_event::{
     AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, Permission, ProviderId, Timestamp, TrustLevel,
@@ -239,6 +239,19 @@ pub async fn settle(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let body = request.json_body(body).await?;
     let committed = request.commit(&body, requests::settlement(&body, agent)?).await?;
+    respond_with_agent(&request, agent, committed.replayed)
+}
+
+/// Lets an outvoted agent have a project's unchecked work again.
+///
+/// Its recalled results stay recalled.
+#[utoipa::path(post, path = "/v1/agents/{id}/clear", operation_id = "clearAgent", tag = "agents",
+    params(("id" = String, Path)), request_body = ClearanceRequest, responses((status = 200, body = Agent)),
+    security(("key" = ["set-policy"])))]
+pub async fn clear(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let body = request.json_body(body).await?;
+    let committed = request.commit(&body, requests::clearance(&body, agent)?).await?;
     respond_with_agent(&request, agent, committed.replayed)
 }
 

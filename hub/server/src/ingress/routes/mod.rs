@@ -138,6 +138,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(agents::release))
         .routes(routes!(agents::remove))
         .routes(routes!(agents::settle))
+        .routes(routes!(agents::clear))
         .routes(routes!(verification::show, verification::change))
         .routes(routes!(blobs::exists))
         .routes(routes!(blobs::sign))
