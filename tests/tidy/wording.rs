@@ -25,7 +25,7 @@ const NEUTRAL: [&str; 14] = [
 ];
 /// This file may use CLI syntax, because its reference of problem codes is part of the manual.
 const MANUAL: &str = "hub/interfaces/api/src/code.rs";
-const TABLE: &str = "hub/interfaces/api/src/remedy.rs";
+const TABLE: &str = "hub/interfaces/api/src/remedy";
 /// The macros of log lines and the constructors of findings, which only a machine's owner reads.
 const FOR_THE_OWNER: [&str; 6] = ["debug", "info", "warn", "error", "note", "warning"];
 /// The files that check the agent's own settings. No client sees their messages.
@@ -67,10 +67,10 @@ fn only_the_clis_column_of_the_remedies_has_cli_syntax() {
                 continue;
             }
             let mut found = Vec::new();
-            literals(tokens(&source.text), source.path != TABLE, &mut found);
+            literals(tokens(&source.text), !source.path.starts_with(TABLE), &mut found);
             found.retain(|(_, text)| has_cli_syntax(text));
             violations.extend(
-                found.iter().map(|(line, _)| Violation::at(&source.path, *line, format!("move this to {TABLE}"))),
+                found.iter().map(|(line, _)| Violation::at(&source.path, *line, format!("move this to {TABLE}.rs"))),
             );
         }
     }

@@ -22,7 +22,7 @@ enum Part {
 
 fn request(kind: &str, mode: &str) -> Value {
     let spec = if kind == "command" {
-        json!({"argv": ["model"], "optional_outputs": ["out"]})
+        json!({"argv": ["model"]})
     } else {
         let items = json!({"base64": "AQAAAAAAAAAAAAAAAAAAAAUAAAAAAAAASS0zCi4="});
         json!({"python": "3.12", "function": {"base64": "Y2J1aWx0aW5zCmFicwou"}, "items": items})
@@ -103,7 +103,11 @@ async fn right_digest_counts_only_with_the_agents_own_upload_of_the_right_bytes(
         let (forged, wrong_pack) = claim(part, "forty-one");
         let (honest, pack) = claim(part, RIGHT);
         for mode in ["standard", "critical"] {
-            let job = Job::submit(&client, request(kind, mode)).await;
+            let mut body = request(kind, mode);
+            if part == Part::File {
+                body["spec"]["outputs"] = json!(["out"]);
+            }
+            let job = Job::submit(&client, body).await;
             for (step, result, upload, expected) in [
                 ("wrong bytes", &forged, Some(&wrong_pack[..]), REJECTED),
                 ("the retry", &honest, Some(&pack[..]), ResultOutcome::Accepted),

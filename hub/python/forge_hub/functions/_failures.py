@@ -73,12 +73,16 @@ def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
     """Return the error of a call that has no record. In a verified job, no failed call has one."""
     if row["cause"] == "exception":
         type_name, _, message = row["detail"].removeprefix("raised ").partition(": ")
-        return raised(job, row["task"], type_name, message, traceback="", pickled=None)
-    return call_error(job, row["task"], row["cause"], f"failed: {row['detail']}", row)
+        error = raised(job, row["task"], type_name, message, traceback="", pickled=None)
+    else:
+        error = call_error(job, row["task"], row["cause"], f"failed: {row['detail']}", row)
+    if isinstance(error, CallError):
+        error.fixes += withheld_hints(job.id, row)
+    return error
 
 
 def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-    fixes = hints(row or _REMEDIES.get(cause, {})) + withheld_hints(job.id, row or {})
+    fixes = hints(row or _REMEDIES.get(cause, {}))
     if not (job.is_single or job.is_pool) and job.known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
     subject = "the call" if job.is_single else f"call {item}"
