@@ -1,104 +1,206 @@
-//! Runs one job of the fleet matrix to its end.
+//! Runs one job of the fleet matrix, and compares its rows with what its program does on a sound machine.
 
-use super::machine::Machine;
-use super::{Case, Onset, TASK_COUNT};
+use super::machine::{Machine, RIGHT_FIELDS};
+use super::{Case, Onset, Run};
 use crate::rng::SimRng;
 use crate::setup;
-use forge_adapters::{Registry, command};
-use forge_event::{DurationMs, Event, JobId, ProjectConsentSet};
+use forge_adapters::Registry;
+use forge_adapters::command::{self, TaskResult};
+use forge_event::{
+    AgentId, DurationMs, Event, JobId, LeaseExpired, LeaseId, LeaseRevoked, ProjectConsentSet, ShardIndex, Timestamp,
+};
 use forge_memory_hub::MemoryHub;
 use forge_memory_hub::facts::submission;
-use forge_projections::Adapters;
+use forge_projections::explain::{Explainer, Reason, Supplies};
 use forge_projections::genesis::PROJECT;
+use forge_projections::{Adapters, RetiredChange, RowOutcome, TaskRow};
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A job counts as stuck once no attempt has started for this long.
-const IDLE_TIME_MAX: DurationMs = DurationMs(500_000);
-/// A job also counts as stuck after this many attempts.
-const ATTEMPTS_MAX: u64 = 20 * TASK_COUNT;
+/// A job has stalled once it has had no lease for this long, which is twice the longest backoff.
+const IDLE_TIME_MAX: DurationMs = DurationMs(60_000);
+/// A job counts as endless after this many attempts for each of its tasks.
+const ATTEMPTS_PER_TASK_MAX: u64 = 100;
+/// Larger jobs are not replayed, which would double their cost.
+const REPLAYED_TASKS_MAX: u64 = 100;
+/// Whatever happens within one of this many parts of a task's duration shares an event batch.
+const BATCHES_PER_TASK_MAX: u64 = 20;
 
-/// The outcome of a job.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Run {
-    pub has_ended: bool,
-    pub succeeded_count: u64,
-    pub attempt_count: u64,
-    /// The attempts that machines started while they were broken.
-    pub broken_attempt_count: u64,
-    pub duration: DurationMs,
+struct Fleet {
+    case: Case,
+    hub: MemoryHub,
+    job: JobId,
+    machines: BTreeMap<AgentId, Machine>,
+    set_aside: BTreeSet<AgentId>,
+    /// The latest row of each task.
+    rows: BTreeMap<ShardIndex, TaskRow>,
+    run: Run,
 }
 
 /// Runs a case, and passes each event to `observe` with the time since the job's submission.
 pub(super) fn run(case: Case, mut observe: impl FnMut(DurationMs, &Event)) -> Run {
     let mut hub = setup::hub(case.seed, &Registry);
-    let mut machines = enrol(&mut hub, case);
+    let machines = enrol(&mut hub, case);
     let job = submit(&mut hub, case);
-    let tick = DurationMs((case.task_ms / 20).min(100));
     let submitted = hub.world.at;
+    let mut fleet =
+        Fleet { case, hub, job, machines, set_aside: BTreeSet::new(), rows: BTreeMap::new(), run: Run::default() };
     let mut now = submitted;
-    let mut last_start = now;
-    let mut run = Run::default();
-    while !run.has_ended && now.since(last_start) < IDLE_TIME_MAX && run.attempt_count < ATTEMPTS_MAX {
-        now = now.after(tick);
-        let mut facts = Vec::new();
-        for (onset, machine) in &mut machines {
-            if onset.take_if(|count| *count <= run.attempt_count).is_some() {
-                machine.is_broken = true;
-                if case.onset == Onset::Late {
-                    facts.push(machine.joined());
-                }
-            }
-            facts.extend(machine.messages(&hub, now));
-            while machine.start_next(now) {
-                run.attempt_count += 1;
-                run.broken_attempt_count += u64::from(machine.is_broken);
-                last_start = now;
-            }
-        }
-        if !facts.is_empty() || hub.next_decision_time().is_some_and(|at| at <= now) {
-            hub.step(now, facts);
-        }
-        run.duration = now.since(submitted);
-        for batch in hub.take_batches() {
+    let mut last_busy = now;
+    loop {
+        fleet.hub.run_effect(job);
+        for batch in fleet.hub.take_batches() {
             for (_, event) in batch.events() {
-                observe(run.duration, event);
-                for (_, machine) in &mut machines {
-                    machine.receive(&hub.world, event, now);
-                }
+                observe(now.since(submitted), event);
+                fleet.receive(event);
             }
         }
-        run.succeeded_count = hub.world.jobs[job].task_counts().succeeded;
-        run.has_ended = hub.world.jobs[job].ended.is_some() || run.succeeded_count == TASK_COUNT;
+        let is_endless = fleet.attempt_count() > ATTEMPTS_PER_TASK_MAX * case.task_count;
+        let Some(next) = fleet.next_time(now) else { break };
+        if fleet.hub.world.jobs[job].in_flight_count > 0 {
+            last_busy = next;
+        }
+        if fleet.hub.world.jobs[job].ended.is_some() || next.since(last_busy) > IDLE_TIME_MAX || is_endless {
+            break;
+        }
+        now = next;
+        fleet.step(now);
     }
-    hub.replay();
-    run
+    if case.task_count <= REPLAYED_TASKS_MAX {
+        fleet.hub.replay();
+    }
+    fleet.assess_job();
+    fleet.assess_machines();
+    Run { duration: now.since(submitted), ..fleet.run }
 }
 
-/// Returns the machines, each with the number of the job's attempts after which it is broken, if it ever is.
-fn enrol(hub: &mut MemoryHub, case: Case) -> Vec<(Option<u64>, Machine)> {
-    let provider = hub.provider("provider");
-    hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
-    let mut rng = SimRng::of(case.seed, "machines");
-    // The first wave can be most of the job, so its progress is measured by the tasks that follow.
-    let first_wave = case.machine_count * u64::from(case.cpus);
+impl Fleet {
+    fn attempt_count(&self) -> u64 {
+        self.machines.values().map(|machine| machine.attempt_count).sum()
+    }
+
+    /// Returns when a machine or the hub next has something to do.
+    fn next_time(&self, now: Timestamp) -> Option<Timestamp> {
+        let of_machines = self.machines.values().filter_map(|machine| machine.wakes_at);
+        let due = of_machines.chain(self.hub.next_decision_time()).min()?;
+        Some(Timestamp(due.0.max(now.0 + 1).next_multiple_of(self.case.task_ms / BATCHES_PER_TASK_MAX)))
+    }
+
+    fn step(&mut self, now: Timestamp) {
+        let are_latecomers_due = self.attempt_count() >= self.case.task_count / 4;
+        let mut facts = Vec::new();
+        for machine in self.machines.values_mut() {
+            if machine.epoch == 0 && are_latecomers_due {
+                facts.push(machine.join());
+            }
+            if machine.wakes_at.is_some_and(|at| at <= now) {
+                facts.extend(machine.wake(&self.hub, now));
+            }
+        }
+        if facts.is_empty() && self.hub.next_decision_time().is_none_or(|at| at > now) {
+            return;
+        }
+        self.hub.step(now, facts);
+        for change in self.hub.world.retired_changes() {
+            if let RetiredChange::AddRows(rows) = change {
+                self.rows.extend(rows.iter().map(|row| (row.task, row.clone())));
+            }
+        }
+    }
+
+    fn receive(&mut self, event: &Event) {
+        let world = &self.hub.world;
+        match event {
+            Event::ShardAssigned(e) => {
+                let machine = self.machines.get_mut(&e.agent).expect("every agent is a machine");
+                for shard in e.shards.iter() {
+                    machine.enqueue(world, LeaseId { job: e.job, shard, attempt: e.attempt });
+                }
+            }
+            Event::LeaseExpired(e) if !self.machines[&e.agent].is_broken => {
+                panic!("a lease of a sound machine has expired in {}: {e:?}", self.case)
+            }
+            Event::LeaseExpired(LeaseExpired { job, agent, shards, attempt })
+            | Event::LeaseRevoked(LeaseRevoked { job, agent, shards, attempt, .. }) => {
+                let machine = self.machines.get_mut(agent).expect("every agent is a machine");
+                for shard in shards.iter() {
+                    machine.stop(LeaseId { job: *job, shard, attempt: *attempt }, world.at);
+                }
+            }
+            Event::AgentExcluded(e) => {
+                self.set_aside.insert(e.agent);
+                self.run.set_aside_count_max = self.run.set_aside_count_max.max(self.set_aside.len() as u64);
+            }
+            Event::AgentReadmitted(e) => _ = self.set_aside.remove(&e.agent),
+            _ => {}
+        }
+    }
+
+    fn assess_job(&mut self) {
+        let job = &self.hub.world.jobs[self.job];
+        let why = Explainer(&self.hub.world).waiting(self.job, job, &mut Supplies::default());
+        // These reasons cannot be true while the whole fleet is idle.
+        let is_explained = why.is_some_and(|why| !matches!(why.code, Reason::NextInLine | Reason::NoFreeCpu));
+        self.run.has_ended = job.ended.is_some();
+        self.run.has_waiting_reason = is_explained && job.in_flight_count == 0;
+
+        for task in 0..self.case.task_count as ShardIndex {
+            let Some(row) = self.rows.get(&task).filter(|row| job.shows(row)) else {
+                self.run.lost_count += 1;
+                continue;
+            };
+            let is_lost = !row.has_succeeded && !self.case.is_bad_input(task);
+            let is_false_success = row.has_succeeded && !has_right_fields(row);
+            self.run.lost_count += u64::from(is_lost);
+            self.run.false_success_count += u64::from(is_false_success);
+            if !row.confirmed_by.is_empty() {
+                self.run.wrongly_confirmed_count += u64::from(is_lost || is_false_success);
+            }
+        }
+    }
+
+    fn assess_machines(&mut self) {
+        let world = &self.hub.world;
+        let mut sound_providers = BTreeSet::new();
+        for (&agent, machine) in &self.machines {
+            self.run.attempt_count += machine.attempt_count;
+            self.run.broken_attempt_count += machine.broken_attempt_count;
+            if !machine.is_broken {
+                sound_providers.insert(world.agents[agent].provider);
+                let is_blamed = self.set_aside.contains(&agent)
+                    || world.jobs[self.job].has_outvoted(agent)
+                    || world.scheduler.workers().outvoted_in(PROJECT, agent).is_some();
+                self.run.blamed_sound_count += u64::from(is_blamed);
+            }
+        }
+        self.run.sound_provider_count = sound_providers.len() as u64;
+    }
+}
+
+fn has_right_fields(row: &TaskRow) -> bool {
+    let RowOutcome::Result(result) = &row.outcome else { return false };
+    TaskResult::decode(result).is_some_and(|result| result.fields.as_deref() == Some(RIGHT_FIELDS))
+}
+
+/// Spreads the machines evenly over the providers, and chooses the broken ones at random.
+fn enrol(hub: &mut MemoryHub, case: Case) -> BTreeMap<AgentId, Machine> {
+    let providers = Vec::from_iter((0..case.provider_count).map(|number| hub.provider(&format!("provider-{number}"))));
+    for &provider in &providers {
+        hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
+    }
+    let mut rng = SimRng::of(case.seed, &case.to_string());
     let mut broken_left = case.broken_count;
-    let mut machines = Vec::new();
-    for machines_left in (1..=case.machine_count).rev() {
-        let machine = Machine::new(hub.enrol(provider, true), case);
-        let mut onset = None;
-        if rng.below(machines_left) < broken_left {
-            broken_left -= 1;
-            let percent = if case.is_staggered { rng.between(20, 80) } else { 50 };
-            onset = Some(match case.onset {
-                Onset::Start => 0,
-                Onset::Late => TASK_COUNT * percent / 200,
-                Onset::Midway => first_wave + (TASK_COUNT - first_wave) * percent / 100,
-            });
+    let mut machines = BTreeMap::new();
+    for (machines_left, &provider) in (1..=case.machine_count).rev().zip(providers.iter().cycle()) {
+        let is_broken = rng.below(machines_left) < broken_left;
+        broken_left -= u64::from(is_broken);
+        let is_anchor = false;
+        let agent = hub.enrol(provider, is_anchor);
+        let mut machine = Machine::new(agent, case, rng.fork(), is_broken);
+        if !is_broken || case.onset != Onset::Late {
+            hub.commit_one(machine.join());
         }
-        if onset.is_none() || case.onset != Onset::Late {
-            hub.commit_one(machine.joined());
-        }
-        machines.push((onset, machine));
+        machines.insert(agent, machine);
     }
     machines
 }
@@ -107,13 +209,15 @@ fn submit(hub: &mut MemoryHub, case: Case) -> JobId {
     let adapter = Registry.newest(command::KIND).expect("commands are built in");
     let spec = json!({
         "argv": ["sim"],
-        "each": [{"name": "n", "from": 1, "to": TASK_COUNT}],
+        "each": [{"name": "n", "from": 1, "to": case.task_count}],
         "seed": 1,
         "retries": 0,
+        "max_memory_bytes": 4_u64 << 30,
         "time_limit": format!("{}s", case.time_limit_ms() / 1000),
     });
     let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
-    let job = JobId::from_event(hub.request(submission(command::KIND, adapter.version(), spec, None).into()));
-    hub.run_effect(job);
-    job
+    let mut job = submission(command::KIND, adapter.version(), spec, Some(case.mode.verify()));
+    job.requirements.memory_bytes = 1 << 30;
+    job.allow_wait = true;
+    JobId::from_event(hub.request(job.into()))
 }

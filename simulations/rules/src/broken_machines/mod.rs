@@ -1,101 +1,230 @@
-//! The fleet matrix: how a job of commands fares when its program cannot run on some of the machines.
+//! The fleet matrix: how a job of commands fares when some of its machines fail its tasks, or succeed falsely.
 
+mod bounds;
+mod cover;
 mod fleet;
 mod machine;
 mod report;
 
-pub use fleet::Run;
+pub use bounds::Run;
 pub use report::print_report;
 
 use crate::rng::SimRng;
-use forge_event::ShardIndex;
+use forge_event::{ShardIndex, Verify};
 use std::fmt;
 
-const TASK_COUNT: u64 = 1_000;
-/// How many tasks a job may lose to each machine that breaks midway.
-const LOST_PER_MACHINE_MAX: u64 = 5;
-/// How many more tasks may end differently than on a sound fleet, if the program has failures of its own.
-const DIFFERING_MAX: u64 = TASK_COUNT / 20;
-const SOUND_ATTEMPTS_MAX: u64 = TASK_COUNT * 5 / 4;
+const VERIFIED_MODES: [Mode; 4] = [Mode::Standard, Mode::Redundant, Mode::Critical, Mode::Quorum];
+const MACHINE_COUNTS: [u64; 3] = [3, 5, 50];
+const PROVIDER_COUNTS: [u64; 3] = [1, 2, 3];
+const TASK_COUNTS: [u64; 2] = [100, 5_000];
+const ONSETS: [Onset; 3] = [Onset::Always, Onset::Midway, Onset::Seventh];
+const PROGRAMS: [Program; 4] = [Program::Never, Program::Tenth, Program::First20, Program::Always];
+const BREAKAGES: [Breakage; 14] = [
+    Breakage::Exit,
+    Breakage::Signal,
+    Breakage::Timeout,
+    Breakage::OutOfMemory,
+    Breakage::RefusedOutputs,
+    Breakage::Preemption,
+    Breakage::CannotStart,
+    Breakage::CannotBuild,
+    Breakage::Shortage,
+    Breakage::Crash,
+    Breakage::InvalidResult,
+    Breakage::Silence,
+    Breakage::HandBack,
+    Breakage::FalseSuccess,
+];
 
-/// When the broken machines start to fail tasks.
+/// How the job is verified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mode {
+    None,
+    Standard,
+    Redundant,
+    Critical,
+    Quorum,
+}
+
+impl Mode {
+    fn verify(self) -> Verify {
+        match self {
+            Mode::None => Verify::None,
+            Mode::Standard => Verify::Standard,
+            Mode::Redundant => Verify::Redundant { percent: 30 },
+            Mode::Critical => Verify::Critical,
+            Mode::Quorum => Verify::Quorum { agree: 3 },
+        }
+    }
+
+    fn providers_min(self) -> u64 {
+        match self {
+            Mode::None | Mode::Standard | Mode::Redundant => 1,
+            Mode::Critical => 2,
+            Mode::Quorum => 3,
+        }
+    }
+}
+
+/// Which of a broken machine's attempts go wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Onset {
-    Start,
-    /// They are broken when they join, which is after the job has started.
+    Always,
+    /// All of them, on a machine that joins after the job has started.
     Late,
+    /// Those after half of the machine's share of the tasks.
     Midway,
+    Seventh,
 }
 
-/// The inputs for which the program fails on every machine.
+/// When the program fails on a sound machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum BadInputs {
-    None,
+pub enum Program {
+    Never,
     Tenth,
     First20,
-    All,
+    Always,
+    /// In three of ten attempts, whatever their input.
+    Random,
 }
 
-/// The way in which a task fails on a broken machine.
+/// How an attempt goes wrong on a broken machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Breakage {
-    Exits,
-    Hangs,
+    Exit,
+    Signal,
+    Timeout,
+    OutOfMemory,
+    RefusedOutputs,
+    Preemption,
+    /// An error that the hub expects to pass.
+    CannotStart,
+    /// An error that the hub expects to recur anywhere.
     CannotBuild,
+    Shortage,
+    /// The agent restarts, and loses all of its running tasks.
+    Crash,
+    InvalidResult,
+    Silence,
+    HandBack,
+    FalseSuccess,
 }
 
 /// A cell of the matrix, with the details that a seed has chosen.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub seed: u64,
+    pub mode: Mode,
     pub machine_count: u64,
     pub broken_count: u64,
+    pub provider_count: u64,
+    pub task_count: u64,
     pub onset: Onset,
-    pub bad_inputs: BadInputs,
     pub breakage: Breakage,
+    pub program: Program,
     pub cpus: u32,
     /// The mean duration of a task.
     pub task_ms: u64,
-    /// Whether a bad input fails at once, rather than after a task's usual duration.
+    /// Whether the program's own failures come at once, rather than after a task's usual duration.
     pub fails_early: bool,
-    /// Whether machines break or join one after another, rather than together.
-    pub is_staggered: bool,
+    /// The same for those of a broken machine.
+    pub breaks_early: bool,
 }
 
 impl Case {
-    /// Returns the cells that have broken machines. Nine consecutive seeds pair every breakage with every CPU count.
+    /// Returns all of a seed's cells.
     pub fn matrix(seed: u64) -> Vec<Case> {
-        let mut rng = SimRng::of(seed, "cases");
+        [Case::one_broken(seed), Case::many_broken(seed), Case::none_broken(seed)].concat()
+    }
+
+    /// Returns cells with one broken machine that cover every pair of values, both with and without verification.
+    pub fn one_broken(seed: u64) -> Vec<Case> {
+        let rng = &mut SimRng::of(seed, "one broken");
         let mut cases = Vec::new();
-        for (machine_count, broken_count) in [(2, 1), (3, 1), (50, 1), (50, 17)] {
-            for onset in [Onset::Start, Onset::Late, Onset::Midway] {
-                for bad_inputs in [BadInputs::None, BadInputs::Tenth, BadInputs::First20, BadInputs::All] {
-                    let variant = seed as usize + cases.len();
-                    cases.push(Case {
-                        seed,
-                        machine_count,
-                        broken_count,
-                        onset,
-                        bad_inputs,
-                        breakage: [Breakage::Exits, Breakage::Hangs, Breakage::CannotBuild][variant % 3],
-                        cpus: [1, 4, 16][variant / 3 % 3],
-                        task_ms: *rng.pick(&[200, 20_000]),
-                        fails_early: rng.chance(500),
-                        is_staggered: rng.chance(500),
-                    });
+        for modes in [&[Mode::None][..], &VERIFIED_MODES[..]] {
+            let sizes = [
+                BREAKAGES.len(),
+                PROGRAMS.len(),
+                modes.len(),
+                ONSETS.len(),
+                MACHINE_COUNTS.len(),
+                PROVIDER_COUNTS.len(),
+                TASK_COUNTS.len(),
+            ];
+            for [breakage, program, mode, onset, machines, providers, tasks] in cover::pairwise(sizes, rng) {
+                let case = Case {
+                    mode: modes[mode],
+                    machine_count: MACHINE_COUNTS[machines],
+                    broken_count: 1,
+                    provider_count: PROVIDER_COUNTS[providers],
+                    task_count: TASK_COUNTS[tasks],
+                    onset: ONSETS[onset],
+                    breakage: BREAKAGES[breakage],
+                    program: PROGRAMS[program],
+                    ..Case::draw(seed, rng)
+                };
+                cases.push(case);
+                // Such a job can only wait, which would leave the cell's other pairs untested.
+                if case.provider_count < case.mode.providers_min() {
+                    cases.push(Case { provider_count: case.mode.providers_min(), ..case });
                 }
             }
         }
         cases
     }
 
-    /// Runs the job on this fleet, and on as many sound machines.
+    /// Returns cells in which half or a third of the machines are broken.
+    fn many_broken(seed: u64) -> Vec<Case> {
+        let rng = &mut SimRng::of(seed, "many broken");
+        let mut cases = Vec::new();
+        for (broken_count, machine_count) in [(1, 2), (17, 50)] {
+            for onset in [Onset::Always, Onset::Late, Onset::Midway] {
+                for program in [Program::Never, *rng.pick(&PROGRAMS[1..])] {
+                    let breakage = *rng.pick(&[Breakage::Exit, Breakage::Timeout, Breakage::CannotBuild]);
+                    cases.push(Case { machine_count, broken_count, onset, breakage, program, ..Case::draw(seed, rng) });
+                }
+            }
+        }
+        cases
+    }
+
+    fn none_broken(seed: u64) -> Vec<Case> {
+        let rng = &mut SimRng::of(seed, "none broken");
+        let mut cases = Vec::new();
+        for machine_count in MACHINE_COUNTS {
+            for program in PROGRAMS.into_iter().chain([Program::Random]) {
+                let task_count = *rng.pick(&TASK_COUNTS);
+                cases.push(Case { machine_count, task_count, program, ..Case::draw(seed, rng) });
+            }
+        }
+        cases
+    }
+
+    /// Returns an unverified job on a sound fleet, with random details.
+    fn draw(seed: u64, rng: &mut SimRng) -> Case {
+        Case {
+            seed,
+            mode: Mode::None,
+            machine_count: 3,
+            broken_count: 0,
+            provider_count: 1,
+            task_count: 1_000,
+            onset: Onset::Always,
+            breakage: Breakage::Exit,
+            program: Program::Never,
+            cpus: *rng.pick(&[1, 4, 16]),
+            task_ms: *rng.pick(&[200, 20_000]),
+            fails_early: rng.chance(500),
+            breaks_early: rng.chance(750),
+        }
+    }
+
+    /// Runs the job until it ends or stalls.
     ///
     /// # Panics
-    /// If a decision cannot be derived again from the log.
-    pub fn compare(self) -> Comparison {
-        let sound = fleet::run(Case { broken_count: 0, ..self }, |_, _| {});
-        Comparison { case: self, broken: fleet::run(self, |_, _| {}), sound }
+    /// If a decision of a small job cannot be derived again from the log.
+    pub fn run(self) -> Run {
+        fleet::run(self, |_, _| {})
     }
 
     fn time_limit_ms(self) -> u64 {
@@ -103,56 +232,21 @@ impl Case {
     }
 
     fn is_bad_input(self, task: ShardIndex) -> bool {
-        match self.bad_inputs {
-            BadInputs::None => false,
-            BadInputs::Tenth => SimRng::of(self.seed, &format!("input {task}")).chance(100),
-            BadInputs::First20 => task < 20,
-            BadInputs::All => true,
+        match self.program {
+            Program::Never | Program::Random => false,
+            Program::Tenth => SimRng::of(self.seed, &format!("input {task}")).chance(100),
+            Program::First20 => task < 20,
+            Program::Always => true,
         }
     }
 }
 
-/// Formats the case's name, such as `17of50/midway/tenth/3`, which ends with its seed.
+/// Formats the case's name, such as `100/none/1of3/2/tenth/midway-exit/1`. The report's heading names its parts.
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Case { broken_count, machine_count, onset, bad_inputs, seed, .. } = self;
-        f.write_str(&format!("{broken_count}of{machine_count}/{onset:?}/{bad_inputs:?}/{seed}").to_lowercase())
-    }
-}
-
-/// The same job with and without broken machines.
-#[derive(Clone, Copy, Debug)]
-pub struct Comparison {
-    pub case: Case,
-    pub broken: Run,
-    pub sound: Run,
-}
-
-impl Comparison {
-    /// Returns the number of tasks that end differently. A bad input succeeds nowhere, so these are the lost successes.
-    pub fn lost_count(&self) -> u64 {
-        self.sound.succeeded_count.abs_diff(self.broken.succeeded_count)
-    }
-
-    fn lost_count_max(&self) -> u64 {
-        let midway_count = if self.case.onset == Onset::Midway { self.case.broken_count } else { 0 };
-        let differing = if self.case.bad_inputs == BadInputs::None { 0 } else { DIFFERING_MAX };
-        midway_count * LOST_PER_MACHINE_MAX + differing
-    }
-
-    /// Returns the first bound that does not hold.
-    pub fn violation(&self) -> Option<&'static str> {
-        let good_inputs = (0..TASK_COUNT as ShardIndex).filter(|task| !self.case.is_bad_input(*task));
-        if !self.sound.has_ended || !self.broken.has_ended {
-            Some("the job is stuck")
-        } else if self.sound.succeeded_count != good_inputs.count() as u64 {
-            Some("the sound fleet lost tasks")
-        } else if self.lost_count() > self.lost_count_max() {
-            Some("too many tasks were lost")
-        } else if self.sound.attempt_count > SOUND_ATTEMPTS_MAX {
-            Some("the sound fleet made too many attempts")
-        } else {
-            None
-        }
+        let Case { task_count, mode, broken_count, machine_count, provider_count, program, seed, .. } = *self;
+        let fault = if broken_count == 0 { "sound".into() } else { format!("{:?}-{:?}", self.onset, self.breakage) };
+        let fleet = format!("{broken_count}of{machine_count}/{provider_count}");
+        f.write_str(&format!("{task_count}/{mode:?}/{fleet}/{program:?}/{fault}/{seed}").to_lowercase())
     }
 }

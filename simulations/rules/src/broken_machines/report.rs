@@ -1,47 +1,47 @@
 //! Prints the fleet matrix as a Markdown table.
 
-use super::{Case, Comparison, fleet};
+use super::{Case, Run, fleet};
 use crate::run_on_threads;
 
-/// Prints the cases whose names start with `only`, and returns whether their bounds hold. If `only` is the full name of
-/// a case, it also prints that case's events.
+/// Prints the cases whose names start with `only` as they finish, and returns whether their bounds hold. If `only` is
+/// the full name of a case, it also prints that case's events.
 pub fn print_report(seeds: u64, threads: usize, only: &str) -> bool {
     let mut cases: Vec<Case> = (1..=seeds).flat_map(Case::matrix).collect();
     cases.retain(|case| case.to_string().starts_with(only));
-    cases.sort_by_key(Case::to_string);
+    cases.sort_by_cached_key(Case::to_string);
     if let Some(case) = cases.iter().find(|case| case.to_string() == only) {
         fleet::run(*case, |time, event| println!("{} ms: {event:?}", time.0));
     }
-    let numbers: Vec<u64> = (0..cases.len() as u64).collect();
-    let comparisons = run_on_threads(&numbers, threads, |number| cases[number as usize].compare());
 
     println!(
-        "| Broken/onset/bad inputs/seed | Breakage | CPUs | Task (ms) | Bad inputs fail | Onset | Lost (bound) \
-         | Attempts while broken | Attempts (sound fleet) | Seconds (sound fleet) | Result |"
+        "| Tasks/mode/broken/providers/program fails/fault/seed | CPUs | Task (ms) | Lost (bound) | False successes \
+         | Attempts (broken) | Set aside | Seconds | Result |"
     );
-    println!("|{}", "---|".repeat(11));
-    comparisons.iter().for_each(print_row);
-    let failed_count = comparisons.iter().filter(|comparison| comparison.violation().is_some()).count();
+    println!("|{}", "---|".repeat(9));
+    let numbers: Vec<u64> = (0..cases.len() as u64).collect();
+    let violations = run_on_threads(&numbers, threads, |number| {
+        let case = cases[number as usize];
+        let run = case.run();
+        print_row(case, &run);
+        case.violation(&run)
+    });
+    let failed_count = violations.iter().flatten().count();
     println!("\n{failed_count} of {} cases exceed a bound.", cases.len());
     failed_count == 0 && !cases.is_empty()
 }
 
-fn print_row(comparison: &Comparison) {
-    let Comparison { case, broken, sound } = comparison;
+fn print_row(case: Case, run: &Run) {
     println!(
-        "| {case} | {:?} | {} | {} | {} | {} | {} ({}) | {} | {} ({}) | {:.1} ({:.1}) | {} |",
-        case.breakage,
+        "| {case} | {} | {} | {} ({}) | {} | {} ({}) | {} | {:.1} | {} |",
         case.cpus,
         case.task_ms,
-        if case.fails_early { "early" } else { "late" },
-        if case.is_staggered { "staggered" } else { "together" },
-        comparison.lost_count(),
-        comparison.lost_count_max(),
-        broken.broken_attempt_count,
-        broken.attempt_count,
-        sound.attempt_count,
-        broken.duration.0 as f64 / 1000.0,
-        sound.duration.0 as f64 / 1000.0,
-        comparison.violation().unwrap_or("ok"),
+        run.lost_count,
+        case.lost_count_max(run).map_or("none".into(), |max| max.to_string()),
+        run.false_success_count,
+        run.attempt_count,
+        run.broken_attempt_count,
+        run.set_aside_count_max,
+        run.duration.0 as f64 / 1000.0,
+        case.violation(run).unwrap_or(if run.has_ended { "ok" } else { "ok, waiting" }),
     );
 }
