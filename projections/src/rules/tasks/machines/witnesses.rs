@@ -68,7 +68,9 @@ pub fn are_enough(world: &World, job: &Job, mut agents: impl Iterator<Item = Age
 
 /// Returns whether a machine's success in a verified job may never stand unchecked.
 pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> bool {
-    job.is_critical() || world.scheduler.workers().outvoted_in(job.project(), agent).is_some()
+    job.is_critical()
+        || world.verification.trust()[agent].is_suspect()
+        || world.scheduler.workers().outvoted_in(job.project(), agent).is_some()
 }
 
 /// Returns the votes about a task, grouped by their result and with the largest groups first. Those of machines that
