@@ -43,12 +43,14 @@ fn cannot_start(world: &World, id: JobId) -> bool {
         && (0..FIRST_TASK_COUNT).all(|task| work.is_accepted(task))
 }
 
-/// Abandons the tasks that were found in this batch to crash their agents, unless they are running again already.
+/// Abandons the tasks that were found in this batch to crash their agents, unless they are running again already
+/// or have a result from another machine.
 pub fn abandon_crashing(d: &mut Decider<'_>) {
     let crashing = d.world.scheduler.crashing_tasks().to_vec();
     for (agent, LeaseId { job, shard, .. }) in crashing {
         d.working_on(job);
-        if d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some()) {
+        let is_queued = d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some());
+        if is_queued && !d.world.scheduler.history(job, shard).claims.has_votes() {
             d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
         }
     }

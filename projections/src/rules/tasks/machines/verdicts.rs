@@ -86,7 +86,8 @@ fn can_ask_again(
         world.pools_for(&demand).any(|pool| pool.is_live() && witnesses::welcomes(world, id, task, pool.provider));
     let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return false };
     let has_checked_nothing = counts.confirmed + counts.empty + counts.disputed == 0;
-    let was_refused = history.claims.iter().any(|claim| witnesses::has_given_up(job, claim));
+    let was_refused =
+        !history.setbacks.crashed.is_empty() || history.claims.iter().any(|claim| witnesses::has_given_up(job, claim));
     camps.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
 }
 
