@@ -2,7 +2,8 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::fake::ADAPTERS;
-use forge_event::{AgentLost, CLUSTER_FORMAT, ClockRead, Clocks, DurationMs, LostReason, NodeId};
+use forge_event::{AgentLost, CLUSTER_FORMAT, ClockRead, Clocks, DurationMs, LostReason, NodeId, Verify};
+use forge_projections::adapter::TaskVerdict;
 use forge_projections::jobs::JobState;
 use forge_projections::rules::require_ordinary;
 use forge_projections::{World, leader_started};
@@ -22,6 +23,46 @@ fn with_recheck(world: &World) -> World {
     ciborium::from_reader(changed.as_slice()).unwrap()
 }
 
+/// Returns the state as it is decoded from a snapshot that has no fields with these names.
+fn without(world: &World, fields: &[&str]) -> World {
+    let mut encoded = Vec::new();
+    ciborium::into_writer(world, &mut encoded).unwrap();
+    for field in fields {
+        let mut key = Vec::new();
+        ciborium::into_writer(field, &mut key).unwrap();
+        while let Some(start) = encoded.windows(key.len()).position(|bytes| bytes == key) {
+            encoded[start + 1] = b'_';
+        }
+    }
+    ciborium::from_reader(encoded.as_slice()).unwrap()
+}
+
+fn upgraded(mut world: World) -> World {
+    world.import(CLUSTER_FORMAT + 1).unwrap();
+    world.derive_batch(world.clocks(), [0; 32], vec![leader_started(NodeId(1), 9).into()], &ADAPTERS).unwrap();
+    world
+}
+
+#[test]
+fn upgrade_reruns_held_failures_and_the_rows_of_verified_jobs() {
+    for (verify, verdict) in
+        [(None, TaskVerdict::Failed), (Some(Verify::Redundant { percent: 1 }), TaskVerdict::Succeeded)]
+    {
+        let mut cluster = Cluster { verify, ..Cluster::new() };
+        let agent = cluster.agent(3, 8);
+        let job = cluster.job(3, 1);
+        cluster.agent(1, 8);
+        for _ in 0..3 {
+            cluster.finish(agent, verdict);
+        }
+        assert!(cluster.hub.follower.scheduler.work(job).unwrap().is_accepted(2), "{verify:?}");
+
+        let world = upgraded(without(&cluster.hub.follower, &["program", "claims", "unsettled"]));
+        assert!(!world.scheduler.work(job).unwrap().is_accepted(2), "{verify:?}");
+        assert_eq!((world.jobs[job].accepted_count, world.jobs[job].folded_count), (0, 0), "{verify:?}");
+    }
+}
+
 #[test]
 fn upgrade_cancels_a_running_recheck_and_no_job_can_use_it() {
     let mut cluster = Cluster::new();
@@ -29,11 +70,7 @@ fn upgrade_cancels_a_running_recheck_and_no_job_can_use_it() {
     let recheck = cluster.job(3, 1);
     let ordinary = cluster.job(3, 1);
 
-    let mut world = with_recheck(&cluster.hub.follower);
-    world.import(CLUSTER_FORMAT + 1).unwrap();
-    let facts = vec![leader_started(NodeId(1), 9).into()];
-    world.derive_batch(world.clocks(), [0; 32], facts, &ADAPTERS).unwrap();
-
+    let world = upgraded(with_recheck(&cluster.hub.follower));
     assert_eq!(world.jobs[recheck].state, JobState::Cancelled);
     assert_eq!(world.scheduler.leases().of_job(recheck).count(), 0);
     assert!(world.jobs[ordinary].ended.is_none(), "{:?}", world.jobs[ordinary].state);
@@ -42,21 +79,14 @@ fn upgrade_cancels_a_running_recheck_and_no_job_can_use_it() {
 
 #[test]
 fn upgrade_ends_a_pause_through_which_an_agent_has_stayed_connected() {
-    const FIELD: &[u8] = b"first_return";
     let mut cluster = Cluster::new();
     let agent = cluster.agent(1, 8);
     cluster.job(1, 1);
     cluster.commit(AgentLost { agent, epoch: 1, reason: LostReason::Disconnected });
     cluster.agent(1, 8);
 
-    // Renaming the field makes the state forget that the second agent connected during the pause.
-    let mut encoded = Vec::new();
-    ciborium::into_writer(&cluster.hub.follower, &mut encoded).unwrap();
-    let field = encoded.windows(FIELD.len()).position(|bytes| bytes == FIELD).unwrap();
-    encoded[field] = b'_';
-    let mut world: World = ciborium::from_reader(encoded.as_slice()).unwrap();
-    world.import(CLUSTER_FORMAT + 1).unwrap();
-    world.derive_batch(world.clocks(), [0; 32], vec![leader_started(NodeId(1), 9).into()], &ADAPTERS).unwrap();
+    // The state forgets that the second agent connected during the pause.
+    let mut world = upgraded(without(&cluster.hub.follower, &["first_return"]));
 
     let wait = DurationMs(15_000);
     let later = Clocks { at: world.at.after(wait), elapsed: world.elapsed().after(wait) };

@@ -190,15 +190,16 @@ fn agent_that_always_claims_a_shortage_is_set_aside() {
     let sound = cluster.agent(1, 4);
     let dishonest = cluster.agent(8, 32);
     let job = cluster.job(12, 1);
-    for _ in 0..30 {
+    for _ in 0..60 {
         if !cluster.jobs_on(dishonest).is_empty() {
             cluster.report(dishonest, FailureCode::AgentOutOfFiles);
         }
     }
-    assert_eq!(cluster.hub.leader.world.jobs[job].stages[0].demand.excluded, [dishonest]);
     while cluster.await_lease(sound, job) {
         cluster.finish(sound, TaskVerdict::Succeeded);
         if cluster.hub.leader.world.jobs[job].task_counts().succeeded == 12 {
+            let excluded = cluster.hub.leader.world.jobs[job].excluded_agents();
+            assert_eq!(Vec::from_iter(excluded.iter().map(|excluded| excluded.agent)), [dishonest]);
             return;
         }
     }

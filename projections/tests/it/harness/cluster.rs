@@ -4,7 +4,7 @@ use super::{Hub, fake};
 use forge_event::{
     AgentId, AgentLost, Capabilities, CommandConsent, EventIndex, Fact, FailureCode, JobId, JobSubmitted, LeaseId,
     LostReason, NodeId, ProjectConsentSet, ProjectId, ProviderId, Requirements, Runs, SearchesLimited,
-    ShardReportedFailed,
+    ShardReportedFailed, Verify,
 };
 use forge_projections::adapter::TaskVerdict;
 
@@ -14,6 +14,8 @@ pub struct Cluster {
     pub hub: Hub,
     pub project: ProjectId,
     pub provider: ProviderId,
+    /// The mode of the jobs that are submitted from now on.
+    pub verify: Option<Verify>,
 }
 
 impl Cluster {
@@ -25,7 +27,7 @@ impl Cluster {
         hub.issue(project, 1_000_000_000_000);
         let consent = hub.api_fact(ProjectConsentSet { project, provider, is_allowed: true });
         hub.batch(vec![consent, hub.api_fact(SearchesLimited { limit: 1 })]).unwrap();
-        Cluster { hub, project, provider }
+        Cluster { hub, project, provider, verify: None }
     }
 
     pub fn agent(&mut self, cpus: u32, memory_gib: u64) -> AgentId {
@@ -42,6 +44,7 @@ impl Cluster {
 
     pub fn submit(&mut self, spec: Vec<u8>, memory_gib: u64) -> JobId {
         let job = JobSubmitted {
+            verify: self.verify,
             adapter_version: fake::TASKS.version,
             spec,
             requirements: Requirements { memory_bytes: memory_gib * GIB, ..Requirements::default() },

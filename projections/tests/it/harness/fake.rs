@@ -1,13 +1,14 @@
 //! A fake adapter for tests. Its accumulator counts results and XORs their digests, so it is order-independent.
 
 use core::ops::Range;
-use forge_event::{Digest, DurationMs, FailureCode, ShardIndex};
+use forge_event::{Digest, DurationMs, FailureCode, ProgramId, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Column, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering,
-    Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskNeeds, TaskOutcome,
-    TaskPolicy, TaskVerdict, UploadLimit,
+    Plan, PlanHints, Product, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskNeeds,
+    TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
+use std::sync::Arc;
 
 #[derive(Debug)]
 pub struct Fake {
@@ -26,8 +27,18 @@ pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0
 /// or 1.
-pub const TASK_OPTIONS: [&str; 9] =
-    ["limit", "retries", "max_failures", "max_memory_gib", "batch", "network", "speculate", "secret", "mixed"];
+pub const TASK_OPTIONS: [&str; 10] = [
+    "limit",
+    "retries",
+    "max_failures",
+    "max_memory_gib",
+    "batch",
+    "program",
+    "network",
+    "speculate",
+    "secret",
+    "mixed",
+];
 
 /// Returns the spec of a job with tasks.
 pub fn task_spec(shards: u64, option: impl Fn(&str) -> Option<u64>) -> Vec<u8> {
@@ -118,6 +129,7 @@ impl Adapter for Fake {
             let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
             let tasks = TaskPolicy {
                 has_warm_workers: false,
+                is_stdout_a_log: false,
                 consent: Consent {
                     network: spec["network"] == 1,
                     secrets: if spec["secret"] == 1 { vec!["TOKEN".into()] } else { Vec::new() },
@@ -244,7 +256,7 @@ impl TaskAdapter for Fake {
         TaskNeeds { memory_mib, ..TaskNeeds::default() }
     }
 
-    fn outcomes(&self, result: &std::sync::Arc<[u8]>) -> Vec<TaskOutcome> {
+    fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
         let (verdict, ms) = match **result {
             [verdict, a, b, c, d, ..] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),
             _ => (TaskVerdict::Succeeded, 1000),
@@ -263,12 +275,18 @@ impl TaskAdapter for Fake {
         }]
     }
 
+    fn program(&self, spec: &[u8]) -> ProgramId {
+        let spec: serde_json::Value = serde_json::from_slice(spec).unwrap();
+        ProgramId(spec["program"].as_u64().unwrap_or(0))
+    }
+
     /// A task produces its verdict, and the byte of a [`good`] result. In any other result, that byte is 1.
-    fn product(&self, _: ShardIndex, result: &[u8]) -> Digest {
-        match *result {
+    fn product(&self, _: &TaskPolicy, _: ShardIndex, result: &Arc<[u8]>) -> Product {
+        let digest = match **result {
             [byte] => Digest::of(&[0, byte]),
             _ => Digest::of(&[result[0], 1]),
-        }
+        };
+        Product { digest, is_empty: false, result: result.clone() }
     }
 
     fn document(&self, task_count: u64, _results: forge_projections::adapter::TaskResults<'_>) -> Vec<u8> {

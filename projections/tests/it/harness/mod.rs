@@ -356,6 +356,8 @@ pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
         let text = parts.fold(head, |text, part| text + part.trim_start_matches(|c| c != ')'));
         // Also ignore other jobs' dependencies: a retry names the job that it reuses, which may have retired.
         let text = text.replace(&format!("Dependency {{ job: {id},"), "");
+        // An agent stays outvoted after the end of the job in which that happened.
+        let text = text.replace(&format!("Outvoted {{ job: {id},"), "");
         text.replace(&high_water_mark, "").split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == id)
     };
     parts.into_iter().filter(|(_, part)| mentions(format!("{part:?}"))).map(|(name, _)| name).collect()

@@ -58,7 +58,7 @@ impl Rows {
                 (succeeded, failed),
                 "rows of {id}"
             );
-            let may_go_on = failed == 0 || !job.is_complete() || job.state == JobState::Verifying;
+            let may_go_on = failed == 0 || !job.is_complete();
             assert!(job.ended.is_some() || may_go_on, "{id} should have failed");
             assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
             assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");

@@ -26,8 +26,11 @@ pub fn check(world: &World) {
         let grants = || world.scheduler.leases().of_job(id);
         for (agent, grant) in grants() {
             let refusal = world.scheduler.workers().refusal(agent, &job.demand(0));
-            assert!(matches!(refusal, None | Some(Refusal::Quarantine)), "{agent} holds {grant:?} despite {refusal:?}");
-            assert!(grant.role.is_work() || job.is_verifiable(), "an unverified task is being checked: {grant:?}");
+            assert!(
+                matches!(refusal, None | Some(Refusal::Quarantine | Refusal::Outvoted)),
+                "{agent} holds {grant:?} despite {refusal:?}"
+            );
+            assert!(grant.role.is_work(), "a task has a spot check: {grant:?}");
         }
         let escrow = world.ledger.balance(Account::JobEscrow(id)).unsigned_abs();
         assert_eq!(hold.amount.0, job.charged + escrow, "the hold of {id}");

@@ -341,15 +341,14 @@ impl Driver {
                 _ => false,
             });
             assert_eq!(with_lease.map(|(shard, _)| shard).collect::<BTreeSet<_>>(), leased, "leased shards of {id}");
-            let mut held = BTreeSet::new();
-            for (agent, suspicion) in world.scheduler.provisional().of_job(id) {
-                for failure in &suspicion.held {
-                    assert_eq!(*work.state(failure.lease.shard), ShardState::Held(agent), "{}", failure.lease);
-                    held.insert(failure.lease.shard);
+            let records = world.scheduler.track_records();
+            for (task, state) in states.clone() {
+                if let ShardState::Held(agent) = *state {
+                    assert!(records.unsettled(id, agent).contains(&task), "{id}.{task} is held, but not unsettled");
                 }
             }
-            let done_count = states.filter(|(_, state)| **state == ShardState::Done).count();
-            assert_eq!((done_count + held.len()) as u64, job.accepted_count, "accepted shards of {id}");
+            let accepted = states.filter(|(_, state)| matches!(state, ShardState::Done | ShardState::Held(_)));
+            assert_eq!(accepted.count() as u64, job.accepted_count, "accepted shards of {id}");
             assert!(
                 !job.is_complete() || world.aggregation.partial_shards().of_job(id).next().is_none(),
                 "{id} is complete but still has partial shards"

@@ -81,8 +81,8 @@ fn state_does_not_grow_as_tasks_finish() {
         postcard::to_allocvec(&hub.leader.world).expect("the state should serialize").len()
     };
     let early = size_after(200);
-    let late = size_after(1200);
-    assert!(late < early + 1000, "the state grew from {early} to {late} bytes over 1,000 tasks");
+    let late = size_after(200 + 1024);
+    assert!(late < early + 1000, "the state grew from {early} to {late} bytes over 1,024 tasks");
 }
 
 #[test]
@@ -101,14 +101,14 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     }
     assert_eq!(hub.leases(agent), []);
 
-    // New tasks follow as soon as the retries have found agents.
+    // New tasks follow as soon as the retries have found agents, but not on the one whose claims are unsettled.
     let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
     let provider = hub.leader.world.agents[agent].provider;
     let others: Vec<AgentId> = (0..5).map(|_| hub.agent(provider)).collect();
     hub.batch(others.iter().map(|other| hub.joined(*other, NodeId(1), 4096, capabilities.clone())).collect()).unwrap();
     assert_eq!(hub.leader.world.jobs[job].in_flight_count, 0);
     hub.advance(250, |_| ());
-    assert_eq!(hub.leader.world.jobs[job].in_flight_count, 6 * 4096);
+    assert_eq!(hub.leader.world.jobs[job].in_flight_count, 5 * 4096);
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn result(task: ShardIndex, should_fail: bool, is_lie: bool) -> Vec<u8> {
 
 #[test]
 fn compared_result_with_a_surplus_failure_is_rejected() {
-    for (reported_count, accepted_count) in [(1, 1), (2, 0)] {
+    for (reported_count, is_accepted) in [(1, true), (2, false)] {
         let has_anchor = false;
         let (mut hub, project, agents) = fleet(has_anchor, 1);
         let submitted = JobSubmitted {
@@ -58,7 +58,7 @@ fn compared_result_with_a_surplus_failure_is_rejected() {
         let mut failures = fake::task_result(TaskVerdict::Failed, 1000);
         failures.push(reported_count);
         hub.deliver(agent, lease, failures);
-        assert_eq!(hub.follower.jobs[job].accepted_count, accepted_count);
+        assert_eq!(hub.follower.scheduler.history(job, 0).claims.has_votes(), is_accepted);
     }
 }
 
@@ -116,6 +116,7 @@ proptest! {
         for row in hub.rows.of(job) {
             let right = RowOutcome::Result(result(row.task, row.task == failing_task, false).into());
             prop_assert_eq!(&row.outcome, &right, "task {} on {}", row.task, row.agent);
+            prop_assert!(!is_critical || !row.confirmed_by.is_empty(), "task {} is unconfirmed", row.task);
         }
         prop_assert!(agents[DISHONEST_COUNT..].iter().all(|agent| !record.has_outvoted(*agent)));
         prop_assert_eq!(reputations(&hub), before);

@@ -3,7 +3,7 @@
 use super::{Command, Runner, credits, milliseconds};
 use crate::harness::{Hub, fake};
 use forge_event::{
-    Addresses, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping, AgentUndrained,
+    Addresses, AgentCleared, AgentDrained, AgentEnrolled, AgentId, AgentLink, AgentLost, AgentStopping, AgentUndrained,
     AgentsObserved, AttemptNumber, AttemptStatus, AttemptsObserved, Capabilities, ClusterRecovered, CommandConsent,
     CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
@@ -192,6 +192,9 @@ impl Runner {
             ["settle", agent, "with", project] => {
                 let refund = credits(command.options["refund"]);
                 self.hub.api_fact(ReviewSettled { agent: self.agents[agent], project: self.projects[project], refund })
+            }
+            ["clear", agent, "for", project] => {
+                self.hub.api_fact(AgentCleared { project: self.projects[project], agent: self.agents[agent] })
             }
             ["undrain", agent] => self.hub.api_fact(AgentUndrained { agent: self.agents[agent] }),
             ["configure", "retirement"] => {

@@ -2,7 +2,7 @@
 
 use super::Runner;
 use crate::harness::fake::TASKS;
-use forge_event::{Credits, Digest, ShardId, unit};
+use forge_event::{Abandonment, Credits, Digest, ShardId, unit};
 use forge_projections::RowOutcome;
 use forge_projections::adapter::TaskAdapter;
 use forge_projections::explain::Explainer;
@@ -77,7 +77,6 @@ impl Runner {
             "shard.skipped" | "results.doubted" => shards(),
             "shard.abandoned" => format!("{} on {agent} with {}: {}", shards(), text("code"), text("detail")),
             "job.agent_excluded" => format!("{agent} from {job} until {}s", seconds(&text("until"))),
-            "failures.confirmed" => format!("{job}/{} on {agent}", runs(&data["tasks"])),
             "job.agent_readmitted" => format!("{agent} to {job}"),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
             "move.requested" => format!("{job}/{} from {agent} to {}", text("shard"), self.name_of(&text("target"))),
@@ -101,10 +100,13 @@ impl Runner {
             }
             "spot_check.chosen" => format!("{} on {agent}, attempt {attempt}", shards()),
             "spot_check.abandoned" => format!("{}, {}", shards(), text("reason")),
-            "dispute.ended" => {
-                let outvoted = data["outvoted"].as_array().into_iter().flatten().filter_map(Value::as_str);
-                let names = Vec::from_iter(outvoted.map(|id| self.name_of(id)));
-                format!("{job}/{}, outvoting [{}]", text("task"), names.join(", "))
+            "task.settled" => {
+                let [agreeing, outvoted] = ["agreeing", "outvoted"].map(|field| {
+                    let ids = data[field].as_array().into_iter().flatten().filter_map(Value::as_str);
+                    Vec::from_iter(ids.map(|id| self.name_of(id))).join(", ")
+                });
+                let verdict = if data["is_confirmed"] == true { "confirmed" } else { "unconfirmed" };
+                format!("{job}/{} {verdict}, agreeing [{agreeing}], outvoted [{outvoted}]", text("task"))
             }
             "shard.verified" => format!("{}, attempt {attempt}", shards()),
             "agent.proven_wrong" => {
@@ -152,6 +154,7 @@ impl Runner {
                     let outcome = match &row.outcome {
                         RowOutcome::Result(result) => format!("{:?}", TASKS.outcomes(result)[0].verdict),
                         RowOutcome::Cancelled => "Cancelled".into(),
+                        RowOutcome::Abandoned(Abandonment::Disputed) => "Disputed".into(),
                         RowOutcome::Abandoned(cause) => format!("Abandoned ({})", cause.code()),
                     };
                     let [job, agent] = [row.ran_as().0.to_string(), row.agent.to_string()].map(|id| self.name_of(&id));
@@ -231,7 +234,10 @@ impl Runner {
         let marked = self.hub.rows.of(id).filter(|row| verification.is_marked(job.project(), row));
         let marked = Vec::from_iter(marked.map(|row| row.task));
         let recalled = verification.recalled_at(job).map_or(String::new(), |index| format!("; recalled at {index}"));
-        format!("{name}: independence {:?}; tasks shown {shown:?}, marked {marked:?}{recalled}", job.independence())
+        let has_mixed_classes = job.task_verification().is_some_and(|state| state.has_mixed_classes);
+        let classes = if has_mixed_classes { ", across CPU classes" } else { "" };
+        let independence = job.independence();
+        format!("{name}: independence {independence:?}{classes}; tasks shown {shown:?}, marked {marked:?}{recalled}")
     }
 
     /// Explains the state of a job (`j`), a shard (`j/3`) or an agent (`a`).
