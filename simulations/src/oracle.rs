@@ -201,11 +201,10 @@ impl Inner {
                 {
                     trace.count_workload("attempt restored")
                 }
-                Event::FailuresConfirmed(_) => trace.count_workload("failure confirmed"),
-                Event::DisputeEnded(e) if e.outvoted.is_empty() => trace.count_workload("task not reproducible"),
-                Event::DisputeEnded(e) if e.outvoted.iter().any(|agent| before.agents.get(*agent).is_some()) => {
-                    trace.count_workload("task outvoted")
-                }
+                Event::TaskSettled(e) if e.agreeing.is_empty() => trace.count_workload("task undecided"),
+                Event::TaskSettled(e) if !e.outvoted.is_empty() => trace.count_workload("task outvoted"),
+                Event::TaskSettled(e) if e.is_confirmed => trace.count_workload("task confirmed"),
+                Event::AgentExcluded(_) => trace.count_workload("machine set aside"),
                 Event::TasksAdded(_) => trace.count_workload("tasks added"),
                 Event::TasksCancelled(_) => trace.count_workload("task cancelled"),
                 Event::AttemptsObserved(_) => trace.count_workload("phase observed"),
@@ -216,7 +215,6 @@ impl Inner {
                 Event::ShardRequeued(e) => match e.reason {
                     RequeueReason::TaskFailed => trace.count_workload("task retried"),
                     RequeueReason::Probed => trace.count_workload("failure probed"),
-                    RequeueReason::AgentExcluded => trace.count_workload("failure blamed on its machine"),
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
                     RequeueReason::PreemptedTooOften => trace.count_workload("preemption refused"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),

@@ -23,8 +23,8 @@ pub(crate) struct Outcomes {
 #[derive(Default)]
 pub(crate) struct Tasks {
     pub ends: BTreeMap<ShardIndex, End>,
-    /// The agents that have succeeded in the job, or have failed a task that has failed more than once.
-    pub credible_agents: BTreeSet<AgentId>,
+    /// The agents that have had a failure repeated, or queued to be repeated, on another machine.
+    pub tested_agents: BTreeSet<AgentId>,
     /// The agent on which each task has succeeded.
     pub authors: BTreeMap<ShardIndex, AgentId>,
     retries: u64,
@@ -123,10 +123,10 @@ impl Tasks {
             Event::ResultAccepted(e) => e.shards.iter().try_for_each(|first| self.accept(e.agent, first, e.attempt))?,
             Event::ShardRequeued(e) => {
                 for task in e.shards.iter() {
-                    let count = self.failure_counts.entry(task).or_default();
+                    let count = self.failure_counts.get(&task).copied().unwrap_or(0);
                     match e.reason {
-                        RequeueReason::AgentExcluded => *count = count.checked_sub(1).ok_or(task)?,
-                        RequeueReason::TaskFailed if !(1..=self.retries).contains(&*count) => return Err(task),
+                        RequeueReason::Probed => self.tested_agents.extend(self.last_failed_by.get(&task)),
+                        RequeueReason::TaskFailed if !(1..=self.retries).contains(&count) => return Err(task),
                         _ => {}
                     }
                 }
@@ -151,15 +151,16 @@ impl Tasks {
         (first..first + self.batch_sizes[&(first, attempt)]).zip(outcomes).try_for_each(|(task, outcome)| match outcome
         {
             Outcome::Exited(0) => {
-                self.credible_agents.insert(agent);
                 self.authors.insert(task, agent);
                 self.end(task, End::Succeeded)
             }
             Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),
             _ => {
                 *self.failure_counts.entry(task).or_default() += 1;
-                if let Some(earlier) = self.last_failed_by.insert(task, agent) {
-                    self.credible_agents.extend([earlier, agent]);
+                if let Some(earlier) = self.last_failed_by.insert(task, agent)
+                    && earlier != agent
+                {
+                    self.tested_agents.extend([earlier, agent]);
                 }
                 self.ensure_open(task)
             }

@@ -202,6 +202,11 @@ impl Plan {
         self.seed % 3 == 2
     }
 
+    /// Returns whether every third agent has another class of CPU.
+    pub fn has_two_cpu_classes(&self) -> bool {
+        self.seed % 5 >= 3
+    }
+
     pub fn of(seed: u64) -> Plan {
         let rng = &mut SimRng::of(seed, "plan");
         let agents = rng.between(4, 6);

@@ -163,6 +163,7 @@ pub async fn agents(
             identity,
             behaviour: agents::behaviour(*kind, plan.stall_forever),
             cpus,
+            cpu_class: if plan.has_two_cpu_classes() && number % 3 == 0 { "avx512" } else { "avx2" },
             long_shards: plan.long_shards,
             is_dishonest,
             disconnects_at_salvage: !plan.has_only_hub_faults,

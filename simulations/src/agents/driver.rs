@@ -31,6 +31,7 @@ pub(crate) struct SimAgent {
     pub identity: Identity,
     pub behaviour: Box<dyn Behaviour>,
     pub cpus: u32,
+    pub cpu_class: &'static str,
     pub long_shards: Option<LongShards>,
     /// Faulty nodes hand this agent other agents' leases, possibly repeatedly, so its computations are not checked.
     pub is_dishonest: bool,
@@ -54,7 +55,8 @@ pub(crate) async fn run(mut agent: SimAgent) {
         (agent.network.clone(), agent.number, (agent.id, agent.cpus), agent.released.clone(), agent.trace.clone());
     let is_faulty = agent.behaviour.repeats_messages();
     let features = Some(features(agent.number));
-    let (offers, offer) = watch::channel(Capabilities { features, ..capabilities(agent.cpus) });
+    let cpu_class = agent.cpu_class.into();
+    let (offers, offer) = watch::channel(Capabilities { cpu_class, features, ..capabilities(agent.cpus) });
     let changes = change_offer(offers, agent.number, agent.released.clone(), agent.trace.clone());
     let is_changing = agent.changes_offer && !offer.borrow().commands.volumes.is_empty();
     tokio::select! { biased;

@@ -2,10 +2,11 @@
 
 use super::SimAgent;
 use crate::rng::SimRng;
-use forge_adapters::command::{self, Command, EarlierCalls, Outcome, TaskResult, TaskValue};
+use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
-use forge_event::{Digest, JobSubmitted, ShardIndex};
-use forge_projections::adapter::TaskAdapter;
+use forge_event::{JobId, JobSubmitted, ShardIndex};
+use forge_projections::World;
+use forge_projections::jobs::Independence;
 use forge_protocol::Assign;
 
 /// A simulated Python worker stops working through its batch of calls after one that takes longer than this.
@@ -36,14 +37,15 @@ pub(super) fn last_checkpoint(assign: &Assign, agent: &SimAgent) -> Option<TaskR
 }
 
 /// Returns what an honest machine produces for a task of a deterministic job that is verified.
-pub fn right_product(job: &JobSubmitted, task: ShardIndex) -> Digest {
-    Command.product(task, &variant_of(job, task, 0).encode())
+pub fn right_result(job: &JobSubmitted, task: ShardIndex) -> TaskResult {
+    variant_of(job, task, 0)
 }
 
 /// Returns one of the results that a checked task can have. Variant 0 is the right one.
 fn variant_of(job: &JobSubmitted, task: ShardIndex, variant: u32) -> TaskResult {
     let should_fail = task == 0 && job.name.as_deref() == Some(FAILING);
-    let has_failed = if variant == 0 { should_fail } else { task % 3 == 2 };
+    // Failures agree whatever they have written, so each task has only one wrong variant that fails.
+    let has_failed = if variant == 0 { should_fail } else { task == variant };
     let mut result = TaskResult { outcome: Outcome::Exited(has_failed.into()), ..TaskResult::default() };
     if job.kind == command::KIND {
         result.fields = Some(serde_json::json!({"x": variant}).to_string());
@@ -54,13 +56,22 @@ fn variant_of(job: &JobSubmitted, task: ShardIndex, variant: u32) -> TaskResult 
     result
 }
 
-/// Returns the result of an attempt in a job that compares them. A provider's dishonest agents tell the same lies.
+/// Returns the variant with which an agent lies. Dishonest agents collude unless they could confirm each other.
+fn variant_of_lie(world: &World, job: JobId, agent: &SimAgent) -> u64 {
+    if world.jobs[job].independence() == Independence::Machine {
+        return agent.number;
+    }
+    let provider = world.agents[agent.id].provider;
+    1 + world.agents.iter().take_while(|(_, other)| other.provider != provider).count() as u64
+}
+
+/// Returns the result of an attempt in a job that compares them.
 fn checked_result(job: &JobSubmitted, assign: &Assign, agent: &SimAgent) -> TaskResult {
     let lease = assign.lease;
     let variant = if job.name.as_deref() == Some(NON_DETERMINISTIC) {
         agent.number
     } else if agent.is_dishonest && SimRng::of(lease.job.0, &format!("lie {}", lease.shard)).chance(LIE_PERMILLE) {
-        agent.oracle.read(|world| world.agents[agent.id].provider.0)
+        agent.oracle.read(|world| variant_of_lie(world, lease.job, agent))
     } else {
         0
     };
@@ -69,6 +80,11 @@ fn checked_result(job: &JobSubmitted, assign: &Assign, agent: &SimAgent) -> Task
     result.duration_ms = if rng.chance(100) { rng.between(2_000, 4_000) } else { rng.between(10, 200) };
     if rng.chance(50) {
         result.outcome = Outcome::Interrupted;
+    }
+    // At most one machine is broken, because two that fail alike would outvote a sound one.
+    let breakage = &mut SimRng::of(lease.job.0, "breakage");
+    if agent.number == breakage.between(1, 8) && rng.chance(*breakage.pick(&[300, 1000])) {
+        result.outcome = if breakage.chance(500) { Outcome::Timeout } else { Outcome::Signalled(11) };
     }
     result
 }

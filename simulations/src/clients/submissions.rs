@@ -11,7 +11,7 @@ use forge_event::{EventIndex, JobId, KeyId};
 use serde_json::Value;
 
 /// The fields that can be invalid because of a race, such as with the deletion of an input.
-const RACY_FIELDS: [&str; 4] = ["#/after", "#/spec/A", "#/spec/argument_jobs", "#/verify/mode"];
+const RACY_FIELDS: [&str; 4] = ["#/after", "#/spec/A", "#/spec/argument_jobs", "#/verify"];
 
 impl Client {
     /// Sends a submission or a retry, with `name` as its idempotency key.

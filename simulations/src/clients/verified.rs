@@ -7,8 +7,8 @@ use forge_event::{JobLimit, JobSubmitted, Verify};
 use serde_json::json;
 
 const JOB_COUNT: u64 = 4;
-/// A critical job would wait for ever once it has outvoted all agents of the second provider.
-const CRITICAL_DEADLINE_MS: u128 = 90_000;
+/// A job would wait for ever if no machine is left that could confirm its results.
+const DEADLINE_MS: u128 = 90_000;
 
 impl Client {
     /// Returns once every request has a response.
@@ -36,9 +36,8 @@ impl Client {
         job.name = (*rng.pick(&[None, None, Some(FAILING), Some(NON_DETERMINISTIC)])).map(String::from);
         job.verify =
             Some(*rng.pick(&[Verify::Standard, Verify::Redundant { percent: 20 }, Verify::Critical, Verify::Critical]));
-        if job.verify == Some(Verify::Critical) {
-            job.limits.set(JobLimit::Deadline, Some(CRITICAL_DEADLINE_MS));
-        }
+        job.limits.set(JobLimit::Deadline, Some(DEADLINE_MS));
+        job.allow_wait = rng.chance(200);
         if rng.chance(200) {
             job.limits.set(JobLimit::MaxConcurrency, Some(rng.between(1, 3).into()));
         }

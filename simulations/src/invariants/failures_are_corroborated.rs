@@ -1,19 +1,17 @@
-//! No task fails on the word of one machine that has never succeeded in its job, while another machine could run it.
-//! One of the tasks that failed there has to fail a second time first.
+//! No task fails on the word of one machine while another could run it, until the job has sought a second opinion on one
+//! of that machine's failures.
 //!
-//! Who has succeeded and failed is computed from the results in the log, not from the scheduler's records.
+//! Who has failed is computed from the results in the log, not from the scheduler's records.
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{Outcomes, failed_rows};
-use forge_event::{AgentId, Event, JobId, ShardIndex};
+use forge_event::{AgentId, Event};
 use forge_projections::{TaskRow, World};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub struct FailuresAreCorroborated {
     outcomes: Outcomes,
-    /// The tasks that clients have asked to cancel, which must not run again.
-    cancelled: BTreeSet<(JobId, ShardIndex)>,
     /// The state after the previous batch.
     before: World,
 }
@@ -32,7 +30,6 @@ impl Invariant for FailuresAreCorroborated {
         let mut unsteady = BTreeSet::new();
         for (_, event) in batch.batch.events() {
             match event {
-                Event::TasksCancelRequested(e) => self.cancelled.extend(e.tasks.iter().map(|task| (e.job, task))),
                 Event::AgentJoined(e) => drop(unsteady.insert(e.agent)),
                 Event::AgentExcluded(e) => drop(unsteady.insert(e.agent)),
                 _ => {}
@@ -41,14 +38,15 @@ impl Invariant for FailuresAreCorroborated {
         for &TaskRow { job: id, task, agent, .. } in failed_rows(world) {
             let Some(tasks) = self.outcomes.jobs.get(&id) else { continue };
             let job = &before.jobs[id];
-            let is_exempt = job.shard_count == 1 || self.cancelled.contains(&(id, task));
-            if is_exempt || tasks.credible_agents.contains(&agent) {
+            let history = before.scheduler.history(id, task);
+            if job.shard_count == 1 || history.setbacks.is_suspect() || tasks.tested_agents.contains(&agent) {
                 continue;
             }
             let Some(work) = before.scheduler.work(id) else { continue };
             let demand = work.demand(job, task);
             let is_eligible = |world: &World, other: AgentId| {
                 world.agents.connected().any(|connected| connected == other)
+                    && history.claims.of(other).is_none()
                     && world.agents[other].accepts_work()
                     && world.scheduler.workers().meets(other, &demand)
                     && world.verification.trust()[other].lease_limit() > 0

@@ -1,11 +1,13 @@
 //! A job that reuses another takes over exactly the tasks that have succeeded there with the same command and parameters.
 //! Unless the job is unnumbered, they must also have kept their numbers. A retry is the case in which nothing has changed.
 //!
-//! It takes over nothing that an agent had delivered before being outvoted.
+//! It takes over nothing that an agent had delivered before its results of that program were recalled.
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
-use forge_event::{AgentId, Event, EventIndex, JobId, ShardIndex};
+use forge_event::{AgentId, Event, EventIndex, JobId, ProgramId, ShardIndex};
+use forge_projections::genesis::PROJECT;
+use forge_projections::jobs::Job;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct OnlyChangedTasksRun {
     outcomes: Outcomes,
     specs: BTreeMap<JobId, Value>,
+    programs: BTreeMap<JobId, ProgramId>,
     /// For each job that reuses another: that job, and each reused task with its number there.
     reused: BTreeMap<JobId, (JobId, Vec<(ShardIndex, ShardIndex)>)>,
     /// The agents that have lost any verdict. Whether their results are reused can depend on the planner's timing.
     suspects: BTreeSet<AgentId>,
-    /// The results whose agent has been outvoted since, with the first such event.
+    /// The results that have been recalled since, with the first such event.
     marked: BTreeMap<(JobId, ShardIndex), EventIndex>,
 }
 
@@ -27,13 +30,16 @@ impl Invariant for OnlyChangedTasksRun {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
-        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and reports it.
         let _ = self.outcomes.apply(&batch.batch);
         for (index, event) in batch.batch.events() {
             match event {
                 Event::JobSubmitted(e) => {
                     let id = JobId::from_event(index);
+                    if let Some(program) = world.jobs.get(id).and_then(Job::program) {
+                        self.programs.insert(id, program);
+                    }
                     self.specs.insert(id, serde_json::from_slice(&e.spec).unwrap_or_default());
                     self.reused.extend(
                         e.after.iter().find(|after| after.reuse.is_some()).map(|after| (id, (after.job, Vec::new()))),
@@ -41,10 +47,13 @@ impl Invariant for OnlyChangedTasksRun {
                 }
                 Event::AgentQuarantined(e) => drop(self.suspects.insert(e.agent)),
                 Event::AgentRemoved(e) => drop(self.suspects.insert(e.agent)),
-                Event::DisputeEnded(e) => {
+                Event::TaskSettled(e) if !e.outvoted.is_empty() => {
                     self.suspects.extend(&e.outvoted);
                     for (job, tasks) in &self.outcomes.jobs {
-                        for (task, _) in tasks.authors.iter().filter(|(_, agent)| e.outvoted.contains(agent)) {
+                        let program = self.programs.get(job).copied();
+                        let is_recalled =
+                            |agent| world.verification.verdict_for_tasks(PROJECT, agent, program) == Some(index);
+                        for (task, _) in tasks.authors.iter().filter(|(_, agent)| is_recalled(**agent)) {
                             self.marked.entry((*job, *task)).or_insert(index);
                         }
                     }

@@ -15,8 +15,8 @@ use forge_projections::World;
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
 /// highest retired id, a dependency in a submission or a failure, the last job and the range of jobs
-/// that an agent has worked on, and the evidence for its trust level and for a review of its earnings.
-const FIXED_SIZE_FIELDS: [&str; 7] = [
+/// that an agent has worked on, and the evidence for its trust level, for a review of its earnings and for its outvoting.
+const FIXED_SIZE_FIELDS: [&str; 8] = [
     "last_job: Some(",
     "retired_max: Some(",
     "Dependency { job: ",
@@ -24,6 +24,7 @@ const FIXED_SIZE_FIELDS: [&str; 7] = [
     "jobs: Some((",
     "evidence: Some((",
     "Review { amount: ",
+    "Outvoted { job: ",
 ];
 /// Maximum distance between the beginning of one of the `FIXED_SIZE_FIELDS` and a job ID in it.
 const FIELD_BYTES_MAX: usize = 80;
@@ -75,7 +76,7 @@ impl RetiredJobsLeaveNoTrace {
         let chains = format!("{:?}", world.aggregation.chains());
         let mut rest = format!("{world:?}").replace(&chains, "");
         for (agent, _) in world.agents.iter() {
-            rest = rest.replacen(&format!("{:?}", world.scheduler.exclusions().jobs_of(agent)), "[]", 1);
+            rest = rest.replacen(&format!("{:?}", world.scheduler.track_records().set_aside_by(agent)), "[]", 1);
         }
         let unfinished = self.0.jobs.values().filter(|job| job.end.is_none());
         let dependencies = Vec::from_iter(unfinished.flat_map(|job| &job.submitted.after).map(|after| after.job));

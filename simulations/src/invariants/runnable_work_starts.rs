@@ -6,7 +6,7 @@ use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, ShardIndex};
 use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
-use forge_projections::rules::allowed_by_failures;
+use forge_projections::rules::objections;
 use std::collections::BTreeMap;
 
 /// How long runnable work may wait. It normally starts in the batch that makes it possible, but a full batch leaves
@@ -41,9 +41,9 @@ impl Invariant for RunnableWorkStarts {
             // agent is exempt from the check while there is such work.
             let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
                 || world.scheduler.workers()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
-            for &(job, shard, _) in
-                suitable.filter(|(job, shard, _)| !may_be_held && may_retry(world, *job, *shard, agent))
-            {
+            for &(job, shard, _) in suitable.filter(|(job, shard, demand)| {
+                !may_be_held && objections(world, (*job, *shard), demand)(agent).is_none()
+            }) {
                 let since = earlier.get(&(job, shard, agent)).copied().unwrap_or(world.elapsed());
                 let waited = world.elapsed().since(since);
                 ensure(waited <= DELAY_MAX, || {
@@ -98,18 +98,4 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
     capacity.covers(needed)
         && gpu_load.largest_fit_permille(capacity) >= demand.resources().gpu_permille
         && (grants.is_empty() || demand.sharing != Sharing::Exclusive)
-}
-
-/// Returns whether nothing in the history of a shard or its job speaks against an agent.
-fn may_retry(world: &World, job: JobId, shard: ShardIndex, agent: AgentId) -> bool {
-    let setbacks = &world.scheduler.history(job, shard).setbacks;
-    let wait = world.scheduler.work(job).and_then(|work| work.wait(shard));
-    let is_avoided =
-        setbacks.failed_by.contains(&agent) && wait.is_some_and(|wait| world.elapsed() < wait.avoids_until);
-    let is_witness =
-        setbacks.crashed.iter().all(|crashed| world.agents[*crashed].provider != world.agents[agent].provider);
-    !is_avoided
-        && is_witness
-        && setbacks.stallers().all(|staller| staller != agent)
-        && allowed_by_failures(world, job, shard)(agent)
 }

@@ -50,7 +50,7 @@ impl Invariant for SecretsAreProvided {
                 Event::ShardAssigned(e) => ensure(self.needed[&e.job].is_subset(&self.provided[&e.agent]), || {
                     format!("{} got a task of {} without its secrets or volumes", e.agent, e.job)
                 })?,
-                Event::DisputeEnded(e) => self.outvoted.extend(e.outvoted.iter().map(|agent| (e.job, *agent))),
+                Event::TaskSettled(e) => self.outvoted.extend(e.outvoted.iter().map(|agent| (e.job, *agent))),
                 Event::LeaseRevoked(e) if self.outvoted.contains(&(e.job, e.agent)) => {}
                 // Nobody in the simulation withdraws their consent.
                 Event::LeaseRevoked(e) => ensure(e.reason != RevokeReason::Disallowed, || {

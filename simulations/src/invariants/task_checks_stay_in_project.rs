@@ -43,7 +43,7 @@ impl Invariant for TaskChecksStayInProject {
                     self.unsigned.retain(|(agent, position)| *agent != e.agent || *position > e.upto);
                 }
                 Event::AgentJoined(_) | Event::TrustLevelRequested(_) => has_other_cause = true,
-                Event::DisputeEnded(_) | Event::ShardVerified(_) | Event::SpotCheckAbandoned(_) => has_verdict = true,
+                Event::TaskSettled(_) => has_verdict = true,
                 Event::CreditForfeited(_) | Event::CreditShared(_) => takes_holdback = true,
                 Event::CreditAccrued(e) if !is_built_in => {
                     ensure(e.purpose.is_charged(), || {

@@ -1,0 +1,34 @@
+//! Each of a machine's unsettled tasks has a claim by that machine, and each result that awaits a verdict is among the
+//! unsettled tasks of exactly one machine. No rule would otherwise come back to it.
+
+use super::{Invariant, Observation, ensure};
+use forge_event::ShardIndex;
+use std::collections::BTreeSet;
+
+pub struct ClaimsAreTracked;
+
+impl Invariant for ClaimsAreTracked {
+    fn name(&self) -> &'static str {
+        "claims_are_tracked"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { world, .. } = observation else { return Ok(()) };
+        let records = world.scheduler.track_records();
+        for (id, work) in world.scheduler.all_work().filter(|(id, _)| world.jobs[*id].has_tasks()) {
+            let mut unsettled = BTreeSet::new();
+            for agent in records.watched_in(id) {
+                for &task in records.unsettled(id, agent) {
+                    let has_claim = work.history(task).claims.of(agent).is_some();
+                    ensure(has_claim, || format!("{id}.{task} is unsettled for {agent}, which has no claim"))?;
+                    ensure(unsettled.insert(task), || format!("{id}.{task} is unsettled twice"))?;
+                }
+            }
+            for task in 0..world.jobs[id].shard_count as ShardIndex {
+                let is_tracked = !work.history(task).claims.has_votes() || unsettled.contains(&task);
+                ensure(is_tracked, || format!("{id}.{task} awaits a verdict, but is not unsettled"))?;
+            }
+        }
+        Ok(())
+    }
+}
