@@ -49,6 +49,7 @@ pub use terms::GRACE_MIN;
 pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
+pub(crate) use track_records::LastCheck;
 pub use track_records::{TrackRecord, TrackRecords};
 pub use untouched::Untouched;
 pub(crate) use worker::LEASES_PER_CPU;

@@ -11,6 +11,17 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of jobs that are remembered as having set one agent aside.
 const JOBS_PER_AGENT_MAX: usize = 16;
 
+/// What became of the last of a machine's successes that was checked.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+pub(crate) enum LastCheck {
+    #[default]
+    None,
+    /// Its first check has no verdict yet.
+    Pending,
+    Agreed,
+    Disputed,
+}
+
 /// One machine's record in one job.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 #[serde(default)]
@@ -33,8 +44,7 @@ pub struct TrackRecord {
     pub(crate) set_aside_count: u32,
     pub set_aside_until: Option<Elapsed>,
 
-    /// Whether one of its successes has been checked since its last dispute.
-    pub(crate) was_checked: bool,
+    pub(crate) last_check: LastCheck,
     /// Whether it has computed or confirmed any row that has succeeded.
     #[serde(alias = "has_succeeded")]
     pub(crate) has_rows: bool,

@@ -86,7 +86,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
     match e.reason.ending().limit {
         _ if e.attempt >= LAST_ATTEMPT => true,
         // The task has a result already, which is judged once nobody else can be asked.
-        _ if history.claims.has_votes() => false,
+        _ if !tasks::machines::witnesses::camps(world, e.job, shard).is_empty() => false,
         _ if e.reason == RequeueReason::Revoked => crashes::kills_its_machines(world, e.job, shard),
         limit @ AttemptLimit::Shortages => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
         limit @ AttemptLimit::Attempts => {

@@ -6,7 +6,7 @@ use crate::jobs::{Check, EndedAttempt};
 use crate::random::{Random, split_mix};
 use crate::rules::scheduling::apply::amend_history;
 use crate::rules::tasks::{interruptions, rows};
-use crate::scheduler::{Claimed, Claims, Rerun};
+use crate::scheduler::{Claimed, Claims, LastCheck, Rerun};
 use crate::world::World;
 use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, DurationMs, JobId, LeaseId, RequeueReason, ShardIndex};
@@ -96,13 +96,17 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
 /// Samples a success. The draw follows the result, so no machine can know which ones are checked.
 fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
-    let was_checked = world
-        .scheduler
-        .track_records_mut()
-        .update(id, agent, |record| core::mem::replace(&mut record.was_checked, true));
+    let is_unproven = world.scheduler.track_records_mut().update(id, agent, |record| match record.last_check {
+        LastCheck::None => {
+            record.last_check = LastCheck::Pending;
+            true
+        }
+        LastCheck::Disputed => true,
+        LastCheck::Pending | LastCheck::Agreed => false,
+    });
     let job = &world.jobs[id];
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
-    let is_due = !was_checked
+    let is_due = is_unproven
         || witnesses::must_be_confirmed(world, job, agent)
         || world.scheduler.history(id, task).claims.iter().any(|claim| claim.claimed != Claimed::NoResult)
         || random.below(100) < world.verification.checks_percent(job.submitted.verify);

@@ -9,7 +9,7 @@ use crate::jobs::{Dispute, DisputedResult, ExcludedAgent};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::retry::candidates_for;
 use crate::rules::verification::recall;
-use crate::scheduler::{Claim, Claimed};
+use crate::scheduler::{Claim, Claimed, LastCheck};
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
@@ -134,6 +134,12 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
     if BTreeSet::from_iter(successes.map(|vote| cpu_class(world, vote.agent()))).len() > 1 {
         world.jobs.update_verification(e.job, |verification| verification.has_mixed_classes = true);
     }
+    let has_succeeded = votes.iter().any(|vote| vote.is_success() && e.agreeing.contains(&vote.agent()));
+    if has_succeeded && e.is_confirmed {
+        for agent in &e.agreeing {
+            set_last_check(world, e.job, *agent, LastCheck::Agreed);
+        }
+    }
     let is_undecided = is_disputed && e.agreeing.is_empty();
     if !is_undecided && e.outvoted.is_empty() {
         return;
@@ -144,11 +150,13 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
         // The program is erratic, so its earlier majorities were chance.
         world.jobs.update_verification(e.job, |verification| verification.counts.disputed += 1);
         world.scheduler.workers_mut().clear_outvoted_by(e.job);
-        for vote in &votes {
-            world.scheduler.track_records_mut().update(e.job, vote.agent(), |record| record.was_checked = false);
+        for agent in votes.iter().filter(|vote| vote.is_success()).map(Claim::agent) {
+            // Nothing speaks for the rows of a machine whose very first check is disputed.
+            if set_last_check(world, e.job, agent, LastCheck::Disputed) == LastCheck::Pending {
+                recall::recall_rows(world, agent, e.job);
+            }
         }
     }
-    let has_succeeded = votes.iter().any(|vote| vote.is_success() && e.agreeing.contains(&vote.agent()));
     for loser in results.iter().filter(|result| result.is_outvoted) {
         world.jobs.set_excluded(e.job, loser.agent, true);
         world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
@@ -158,6 +166,11 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
             blame(world, e.job, loser.agent, has_succeeded);
         }
     }
+}
+
+/// Records the outcome of a machine's check, and returns that of its previous one.
+fn set_last_check(world: &mut World, job: JobId, agent: AgentId, outcome: LastCheck) -> LastCheck {
+    world.scheduler.track_records_mut().update(job, agent, |record| core::mem::replace(&mut record.last_check, outcome))
 }
 
 fn describe(world: &World, e: &TaskSettled, vote: &Claim) -> Option<DisputedResult> {

@@ -75,7 +75,7 @@ pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> boo
 
 /// Returns the votes about a task, grouped by their result and with the largest groups first. Those of machines that
 /// have been discredited since do not count.
-pub(super) fn camps(world: &World, job: JobId, task: ShardIndex) -> Vec<Vec<&Claim>> {
+pub fn camps(world: &World, job: JobId, task: ShardIndex) -> Vec<Vec<&Claim>> {
     let is_credible = |agent| !world.verification.trust()[agent].is_suspect() && !world.jobs[job].has_outvoted(agent);
     let claims = world.scheduler.history(job, task).claims.iter();
     let mut camps: Vec<Vec<&Claim>> = Vec::new();
