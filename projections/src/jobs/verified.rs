@@ -45,7 +45,7 @@ pub struct DisputedResult {
     pub product: Digest,
     /// Whether a majority had another result.
     pub is_outvoted: bool,
-    /// Whether that majority had only other classes of CPU. The agent then leaves the job, and nothing else follows.
+    /// Whether that majority needed other classes of CPU. The agent then leaves the job, and nothing else follows.
     #[serde(default)]
     pub is_blameless: bool,
 }

@@ -29,7 +29,13 @@ pub(super) fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[Agent
     let copies = claims.iter().filter(|claim| claim.is_vote() && agreeing.contains(&claim.agent()));
     let Some(copy_ran) = copies.map(|claim| claim.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
     let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
-    for claim in claims.iter().filter(|claim| claim.ran.0 > plausible_ms_max) {
+    // One machine's word must not freeze the pay of another.
+    let is_corroborated = |agent| {
+        let record = world.scheduler.track_records().get(task.job, agent);
+        agreeing.len() > 1
+            || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.set_aside_count > 0)
+    };
+    for claim in claims.iter().filter(|claim| claim.ran.0 > plausible_ms_max && is_corroborated(claim.agent())) {
         let amount = world.ledger.holdback().held(claim.agent()).remove(&project).unwrap_or_default();
         let review = Review { amount, task, ran: claim.ran, copy_ran };
         world.ledger.holdback_mut().open_review(claim.agent(), project, review);

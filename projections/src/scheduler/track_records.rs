@@ -3,6 +3,7 @@
 use super::{Claim, Claimed};
 use crate::collections::{CowMap, ShardSet};
 use crate::digest::impl_root;
+use crate::jobs::EndedAttempt;
 use crate::random::Random;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ShardIndex, Timestamp};
@@ -20,6 +21,8 @@ pub(crate) enum LastCheck {
     Pending,
     Agreed,
     Disputed,
+    /// Several machines had another result, but were not independent enough to outvote it. This is permanent.
+    Outnumbered,
 }
 
 /// One machine's record in one job.
@@ -34,6 +37,8 @@ pub struct TrackRecord {
     pub(crate) repeat_count: u64,
     pub(crate) success_count: u64,
     pub(crate) failures_in_row: u32,
+    /// The assignment of the first of those failures.
+    failing_since: EventIndex,
 
     /// How often a task has fared better elsewhere. No success resets this.
     pub(crate) contradiction_count: u64,
@@ -53,6 +58,20 @@ pub struct TrackRecord {
 }
 
 impl TrackRecord {
+    /// Extends or ends the machine's run of failures. A success that began before them says nothing about them, because
+    /// the machine may have broken since.
+    pub(crate) fn count_ending(&mut self, ended: &EndedAttempt, has_succeeded: bool) {
+        let assigned = ended.start.map_or(ended.recorded, |start| start.index);
+        if self.failures_in_row == 0 {
+            self.failing_since = assigned;
+        }
+        if !has_succeeded {
+            self.failures_in_row += 1;
+        } else if assigned > self.failing_since {
+            self.failures_in_row = 0;
+        }
+    }
+
     /// Counts the contradiction of a claim. Attempts that were lost together, as in a reboot, count once.
     pub(crate) fn contradict(&mut self, claim: &Claim, by: &[AgentId]) {
         for agent in by {

@@ -215,10 +215,10 @@ impl Finished {
         let claimed = match reason {
             RequeueReason::TaskFailed | RequeueReason::OutOfMemory => Claimed::Retried,
             RequeueReason::Preempted if !is_shutting_down => Claimed::NoResult,
+            RequeueReason::Unbatched if outcome.verdict != TaskVerdict::Refused => Claimed::NoResult,
             _ => Claimed::Excused,
         };
-        // A batch reports one time for all of its tasks.
-        let ran = if outcome.count == 1 { outcome.duration } else { DurationMs(0) };
+        let ran = DurationMs(outcome.duration.0 / u64::from(outcome.count));
         for shard in first_lease.shard..first_lease.shard + outcome.count {
             let lease = LeaseId { shard, ..first_lease };
             let ended = ended_attempt(world, agent, lease, start, outcome, reason);

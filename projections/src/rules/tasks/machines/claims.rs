@@ -44,7 +44,7 @@ pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce
 pub fn add_setback(world: &mut World, ended: Arc<EndedAttempt>, claimed: Claimed, ran: DurationMs) {
     let LeaseId { job, shard: task, .. } = ended.lease;
     if claimed != Claimed::Excused {
-        world.scheduler.track_records_mut().update(job, ended.agent, |record| record.failures_in_row += 1);
+        world.scheduler.track_records_mut().update(job, ended.agent, |record| record.count_ending(&ended, false));
     }
     change(world, job, task, |claims| claims.add(ended, claimed, ran));
 }
@@ -61,14 +61,12 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
         }
         if has_succeeded {
             record.success_count += u64::from(outcome.count);
-            record.failures_in_row = 0;
-        } else {
-            record.failures_in_row += 1;
         }
+        record.count_ending(&ended, has_succeeded);
     });
 
     let need = match world.jobs[id].task_verification() {
-        Some(_) if has_succeeded => need_of_verified_success(world, agent, ended.lease),
+        Some(_) if has_succeeded && is_first_result => need_of_verified_success(world, agent, ended.lease),
         Some(_) => Need::SecondOpinion,
         None if has_succeeded => Need::Nothing,
         None => need_of_unverified_failure(world, agent, ended.lease),
@@ -101,7 +99,7 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
             record.last_check = LastCheck::Pending;
             true
         }
-        LastCheck::Disputed => true,
+        LastCheck::Disputed | LastCheck::Outnumbered => true,
         LastCheck::Pending | LastCheck::Agreed => false,
     });
     let job = &world.jobs[id];

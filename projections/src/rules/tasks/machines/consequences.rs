@@ -135,10 +135,13 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
         world.jobs.update_verification(e.job, |verification| verification.has_mixed_classes = true);
     }
     let has_succeeded = votes.iter().any(|vote| vote.is_success() && e.agreeing.contains(&vote.agent()));
-    if has_succeeded && e.is_confirmed {
-        for agent in &e.agreeing {
-            set_last_check(world, e.job, *agent, LastCheck::Agreed);
-        }
+    // A machine can tell a copy from a first attempt, so only agreement about the latter speaks for it.
+    let tested = world.scheduler.history(e.job, e.task).claims.tested_agent();
+    if has_succeeded
+        && e.is_confirmed
+        && let Some(agent) = tested.filter(|agent| e.agreeing.contains(agent))
+    {
+        set_last_check(world, e.job, agent, LastCheck::Agreed);
     }
     let is_undecided = is_disputed && e.agreeing.is_empty();
     if !is_undecided && e.outvoted.is_empty() {
@@ -150,11 +153,11 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
         // The program is erratic, so its earlier majorities were chance.
         world.jobs.update_verification(e.job, |verification| verification.counts.disputed += 1);
         world.scheduler.workers_mut().clear_outvoted_by(e.job);
-        for agent in votes.iter().filter(|vote| vote.is_success()).map(Claim::agent) {
-            // Nothing speaks for the rows of a machine whose very first check is disputed.
-            if set_last_check(world, e.job, agent, LastCheck::Disputed) == LastCheck::Pending {
-                recall::recall_rows(world, agent, e.job);
-            }
+        let support_for = |vote: &Claim| votes.iter().filter(|other| other.claimed == vote.claimed).count();
+        for vote in votes.iter().filter(|vote| vote.is_success()) {
+            let is_outnumbered = support_for(vote) < support_for(&votes[0]);
+            let outcome = if is_outnumbered { LastCheck::Outnumbered } else { LastCheck::Disputed };
+            set_last_check(world, e.job, vote.agent(), outcome);
         }
     }
     for loser in results.iter().filter(|result| result.is_outvoted) {
@@ -168,15 +171,25 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
     }
 }
 
-/// Records the outcome of a machine's check, and returns that of its previous one.
-fn set_last_check(world: &mut World, job: JobId, agent: AgentId, outcome: LastCheck) -> LastCheck {
-    world.scheduler.track_records_mut().update(job, agent, |record| core::mem::replace(&mut record.last_check, outcome))
+/// Records the outcome of a machine's check. If nothing speaks for its rows in a sampled job any more, they run again.
+fn set_last_check(world: &mut World, job: JobId, agent: AgentId, outcome: LastCheck) {
+    let is_in_doubt = world.scheduler.track_records_mut().update(job, agent, |record| {
+        if record.last_check == LastCheck::Outnumbered {
+            return false;
+        }
+        let previous = core::mem::replace(&mut record.last_check, outcome);
+        matches!((previous, outcome), (LastCheck::Pending, LastCheck::Disputed) | (_, LastCheck::Outnumbered))
+    });
+    if is_in_doubt && !world.jobs[job].is_critical() {
+        recall::recall_rows(world, agent, job);
+    }
 }
 
 fn describe(world: &World, e: &TaskSettled, vote: &Claim) -> Option<DisputedResult> {
     let Claimed::Vote { product, .. } = vote.claimed else { return None };
     let agent = vote.agent();
     let is_outvoted = e.outvoted.contains(&agent);
+    let alike = e.agreeing.iter().copied().filter(|other| cpu_class(world, *other) == cpu_class(world, agent));
     Some(DisputedResult {
         agent,
         host: world.agents[agent].capabilities.host.clone(),
@@ -184,12 +197,12 @@ fn describe(world: &World, e: &TaskSettled, vote: &Claim) -> Option<DisputedResu
         attempt: vote.ended.lease.attempt,
         product,
         is_outvoted,
-        is_blameless: is_outvoted && e.agreeing.iter().all(|other| cpu_class(world, *other) != cpu_class(world, agent)),
+        is_blameless: is_outvoted && !witnesses::are_enough(world, &world.jobs[e.job], alike),
     })
 }
 
 /// Keeps an outvoted machine from the project's unchecked work. If the others have succeeded, it also recalls the
-/// machine's earlier results of this program. If they have failed, they may only be slower, or lack a library.
+/// machine's earlier results of this program. If they have failed, they may only lack a library.
 fn blame(world: &mut World, id: JobId, agent: AgentId, have_others_succeeded: bool) {
     world.jobs.count_wrong_results(id, 1);
     let job = &world.jobs[id];

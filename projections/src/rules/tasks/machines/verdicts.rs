@@ -39,10 +39,9 @@ pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSe
 
     if let Some(winners) = camps.iter().find(|camp| witnesses::are_enough(world, job, agents_of(camp).into_iter())) {
         let outvoted = successes_outside(winners);
-        // A program that would outvote most of its machines is itself at fault.
-        let lost_count = outvoted.len() + job.task_verification().map_or(0, |state| state.outvoted.len());
-        let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
-        if !outvoted.is_empty() && remaining.take(lost_count).count().max(winners.len()) < lost_count {
+        // Machines that run out of time may only be slower.
+        let have_timed_out = winners.iter().all(|vote| vote.is_failure() && Some(vote.ran) >= job.time_limit(task));
+        if !outvoted.is_empty() && (have_timed_out || would_lose_most_machines(world, (id, task), &outvoted)) {
             return Some(undecided);
         }
         return Some(TaskSettled { agreeing: agents_of(winners), is_confirmed: true, outvoted, ..undecided });
@@ -59,6 +58,16 @@ pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSe
         return Some(undecided);
     }
     Some(TaskSettled { agreeing: agents_of(leading), ..undecided })
+}
+
+/// Returns whether a job would have outvoted most of its machines. Unless they could all be in league, its program is
+/// then at fault.
+fn would_lose_most_machines(world: &World, (id, task): (JobId, ShardIndex), outvoted: &[AgentId]) -> bool {
+    let job = &world.jobs[id];
+    let earlier = job.task_verification().into_iter().flat_map(|verification| &verification.outvoted);
+    let lost = Vec::from_iter(earlier.chain(outvoted).copied());
+    let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
+    remaining.take(lost.len()).count() < lost.len() && witnesses::are_enough(world, job, lost.into_iter())
 }
 
 /// Returns whether a task can get another vote, or has to wait for a machine that could give one.
@@ -154,7 +163,7 @@ fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
         let attempt = last.ended.lease.attempt;
         d.emit(ShardRequeued { job, shards: Runs::one(task), reason, attempt });
     } else {
-        for until in witnesses::of(&d.world, job, task).take(WATCHED_SEEN_MAX).filter_map(|(_, until)| until) {
+        for until in witnesses::of(&d.world, job, task).map_while(|(_, until)| until) {
             d.wake_at(until);
         }
     }

@@ -4,12 +4,11 @@ use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
 use crate::rules::scheduling::crashes;
 use crate::rules::scheduling::objections::Objection;
-use crate::rules::scheduling::retry::{candidates, candidates_for};
+use crate::rules::scheduling::retry::candidates;
 use crate::rules::verification::outsiders::availability;
 use crate::scheduler::{Claim, Claimed};
 use crate::world::World;
-use alloc::borrow::Cow;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::LazyCell;
 use core::cmp::Reverse;
@@ -154,7 +153,8 @@ pub(super) fn cpu_class(world: &World, agent: AgentId) -> &str {
 /// which one could be confirmed. If they have no witness, it returns none, so a rare class cannot avoid a check.
 fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<&'w str> {
     let job = &world.jobs[id];
-    let known = BTreeSet::from_iter(world.scheduler.workers().classes().map(|class| &class.cpu_class));
+    let workers = world.scheduler.workers();
+    let known = BTreeSet::from_iter(workers.classes().map(|class| class.cpu_class.as_str()));
     if known.len() < 2 {
         return Vec::new();
     }
@@ -162,12 +162,13 @@ fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), deman
     if let Some(success) = camps(world, id, task).iter().map(|camp| camp[0]).find(|vote| vote.is_success()) {
         classes.push(cpu_class(world, success.agent()));
     } else {
-        let mut by_class: BTreeMap<&str, Vec<AgentId>> = BTreeMap::new();
-        for agent in candidates_for(world, Cow::Borrowed(demand)) {
-            by_class.entry(cpu_class(world, agent)).or_default().push(agent);
+        for class in known {
+            let alike = world.agents.connected().filter(|agent| cpu_class(world, *agent) == class);
+            let able = alike.filter(|agent| world.agents[*agent].accepts_work() && workers.meets(*agent, demand));
+            if are_enough(world, job, able) {
+                classes.push(class);
+            }
         }
-        by_class.retain(|_, agents| are_enough(world, job, agents.iter().copied()));
-        classes.extend(by_class.into_keys());
     }
     let claims = &world.scheduler.history(id, task).claims;
     let is_able = |agent| claims.of(agent).is_none_or(|claim| claim.attempt_count < REQUESTS_MAX);
@@ -204,7 +205,7 @@ impl Health {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Rank {
     has_tried: bool,
-    has_party_voted: bool,
+    has_party_tried: bool,
     health: Health,
 }
 
@@ -223,7 +224,7 @@ impl Rank {
             has_tried: claims.of(agent).is_some()
                 || history.setbacks.failed_by.contains(&agent)
                 || history.setbacks.stallers().any(|staller| staller == agent),
-            has_party_voted: claims.iter().any(|claim| claim.is_vote() && party_of(claim.agent()) == party_of(agent)),
+            has_party_tried: claims.iter().any(|claim| party_of(claim.agent()) == party_of(agent)),
             health,
         }
     }
