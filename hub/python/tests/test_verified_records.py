@@ -116,18 +116,18 @@ def test_job_with_one_machine_is_refused_or_waits_for_a_second(team):
     assert assurances(team, job) == ["confirmed"]
 
 
-def test_disputed_task_fails_alone_and_its_copies_can_be_saved(team, member):
+def test_disputed_task_fails_alone_and_its_copies_can_be_saved(team, member, tmp_path):
     program = "sh -c 'od -N{n} /dev/urandom | tee out'"
     job = run(team, f"--verify redundant:100 --each n=0,16 --output out --save results -- {program}", 3)
-    assert len(list((team.folder / "results").rglob("out"))) == 1
+    assert len(list((tmp_path / "results").rglob("out"))) == 1
     shown = team.forge(f"job show {job}")
     assert ": file `out`\n" in shown
     assert f"forge job result {job} --copies 1 --save DIR" in shown
 
     team.forge(f"job result {job} --copies 1 --save copies")
-    files = {path.read_text() for path in (team.folder / "copies").rglob("out")}
+    files = {path.read_text() for path in (tmp_path / "copies").rglob("out")}
     assert len(files) == 2
-    assert {path.read_text() for path in (team.folder / "copies").glob("*.stdout")} == files
+    assert {path.read_text() for path in (tmp_path / "copies").glob("*.stdout")} == files
 
     retry = member.job(job).retry()
     wait_until(retry.done)

@@ -57,9 +57,6 @@ impl Workers {
                 add("providing the volumes", Mismatch::Volume, Refusal::Volume);
             }
             add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
-            if self.outvoted_of(needed.project).next().is_some() {
-                add("not outvoted", Mismatch::Quarantined, Refusal::Outvoted);
-            }
         }
         if let Some(name) = kind.as_ref()
             && self.classes().any(|class| !class.kinds.is_empty())
@@ -104,6 +101,11 @@ impl Workers {
         for name in features.iter().filter(|name| self.classes().any(|class| !class.knows(name))) {
             let test = Test::Meets(Demand { features: Features::from_iter([name]), ..Demand::default() });
             conditions.push(Condition { name: format!("feature={name}"), code: Mismatch::Feature, test });
+        }
+        // This comes late, so that it is named if an outvoted agent is the only one that meets the requirements.
+        if consent.as_ref().is_some_and(|needed| self.outvoted_of(needed.project).next().is_some()) {
+            let test = Test::Lacks(Refusal::Outvoted);
+            conditions.push(Condition { name: "not outvoted".into(), code: Mismatch::Quarantined, test });
         }
         if !excluded.is_empty() {
             let test = Test::Meets(Demand { excluded: excluded.clone(), ..Demand::default() });

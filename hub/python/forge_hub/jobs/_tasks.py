@@ -243,8 +243,7 @@ def withheld_hints(job_id: str, row: Mapping[str, Any]) -> list[str]:
     """Say how to get the output that a task has left when it failed in a verified job, if there is any."""
     if not row.get("outputs_withheld"):
         return []
-    command = f"forge job result {job_id} --copies {row['task']} --save DIR"
-    return [f"unverified output is not delivered; save each machine's copy: `{command}`"]
+    return [f"unverified output is not delivered; the CLI can save each machine's copy of {job_id}.{row['task']}"]
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:

@@ -51,7 +51,9 @@ fn coverage(id: JobId, job: &Job, world: &World, independence: Independence) -> 
     // An imported job has only the tally of its spot checks.
     let confirmed = job.confirmed_task_count().max(world.verification.of_job(id).confirmed_count);
     let total = job.shard_count - job.skipped_count();
-    format!("{} of {} confirmed by another {independence}", grouped(confirmed), counted(total, "task"))
+    let has_only_failures = confirmed > 0 && job.task_counts().succeeded == 0;
+    let noun = if has_only_failures { "failed task" } else { "task" };
+    format!("{} of {} confirmed by another {independence}", grouped(confirmed), counted(total, noun))
 }
 
 fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
@@ -72,6 +74,10 @@ fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
     }
     if state.has_mixed_classes {
         phrases.push("compared across CPU classes".into());
+    }
+    for result in state.disputes.iter().flat_map(|dispute| &dispute.results).filter(|result| result.is_blameless) {
+        let machine = NamedAgent { agent: result.agent.to_string(), host: result.host.clone() };
+        phrases.push(format!("the results of {machine} differed, and were not used"));
     }
     phrases
 }

@@ -221,7 +221,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             Rejection::Invalid(alloc::vec![FieldFault {
                 pointer: "/verify".into(),
                 code: "out_of_range".into(),
-                detail: "verification needs a second machine that can run the job, but only one is connected".into(),
+                detail: "verification needs a second machine, but only one connected agent can run the job".into(),
                 fix: Some("connect another agent, set `allow_wait`, or leave out `verify`".into()),
             }])
         })?;

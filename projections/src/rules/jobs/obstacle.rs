@@ -133,9 +133,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             vec![Remedy::ReleaseAgent],
         ),
         Refusal::Outvoted => (
-            format!(
-                "every agent that may run the commands of project `{name}` was outvoted, and gets only verified work"
-            ),
+            format!("every agent that could run the job was outvoted in project `{name}`, and gets only verified work"),
             vec![Remedy::ClearAgent(name.clone(), None)],
         ),
     };

@@ -6,6 +6,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output;
 use forge_api::Code;
+use forge_api::set_aside::NamedAgent;
 use forge_api::task::Task;
 use forge_api::task_log::LogStream;
 use forge_client::Request;
@@ -27,8 +28,12 @@ pub async fn save(session: &Session, job: &str, number: u32, folder: &Path) -> C
         let files = Save::new(&folder.join(format!("attempt-{attempt}")), Existing::Keep).await?;
         files.add_files(session, &url, &query, &copy, &copy.outputs).await?;
         files.finish(job).await?;
-        let machine = output::escaped_line(&copy.host.or(copy.agent).unwrap_or_default());
-        output::note(session.global.format, &format!("{machine}: {}, and stdout beside it", files.summary()));
+        let machine = NamedAgent { agent: copy.agent.unwrap_or_default(), host: copy.host.unwrap_or_default() };
+        let machine = output::escaped_line(&machine.to_string());
+        output::note(
+            session.global.format,
+            &format!("{machine}: {}, and stdout as attempt-{attempt}.stdout", files.summary()),
+        );
     }
     logs.finish(job).await?;
     logs.warn_if_empty("the task has no result, or its job withholds it");
