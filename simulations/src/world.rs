@@ -187,11 +187,16 @@ async fn await_sweep(plan: &Plan, injector: &FaultInjector) -> Result<(), String
     let swept_count = unrecorded_count.saturating_sub(injector.check_blob_files(true));
     (0..swept_count).for_each(|_| injector.trace.count_workload("blob file swept"));
     let (hub, _) = injector.cluster.hub(1).ok_or("n1 is not running")?;
-    let has_retired_jobs =
-        hub.retired().scan(|reader| Ok(!reader.ended_by(PROJECT, Timestamp(u64::MAX), 1)?.is_empty()));
-    let has_blobs = hub.read(|world| world.tenants.blobs().from(Default::default()).next().is_some());
-    let is_empty = !has_retired_jobs.map_err(|error| error.to_string())? && !has_blobs;
-    if is_empty || plan.retention_ms.is_none() { Ok(()) } else { Err("jobs or blobs did not expire".into()) }
+    let retired = hub.retired().scan(|reader| reader.ended_by(PROJECT, Timestamp(u64::MAX), 1));
+    let retired = retired.map_err(|error| error.to_string())?;
+    let blob = hub.read(|world| {
+        let (digest, _) = world.tenants.blobs().from(Default::default()).next()?;
+        Some((digest, world.tenants.blobs().get(PROJECT, &digest).cloned()))
+    });
+    if plan.retention_ms.is_none() || (retired.is_empty() && blob.is_none()) {
+        return Ok(());
+    }
+    Err(format!("jobs or blobs did not expire, such as {retired:?} and {blob:?}"))
 }
 
 /// Returns whether a node votes, and the leader reports it as healthy.

@@ -18,7 +18,7 @@ use tracing::{debug, error};
 
 /// The shortest pause after a pass that deleted nothing.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The pause after a pass that deleted nothing is at least this multiple of the pass's duration, which bounds the load.
+/// The pause after a pass that deleted nothing is at least this multiple of its search time, which bounds the load.
 const PAUSE_FACTOR: u32 = 20;
 /// The pause after the projection could not be read.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
@@ -29,10 +29,15 @@ const IN_FLIGHT_MAX: usize = 64;
 pub async fn run(hub: Hub) {
     loop {
         let started = Instant::now();
-        match delete_expired(&hub).await {
-            // Pause in proportion to the time taken, so that fruitless passes use only a small share of a CPU.
-            Ok(0) => sleep(PAUSE_MIN.max(started.elapsed() * PAUSE_FACTOR)).await,
-            Ok(deleted) => {
+        match find_expired(&hub).await {
+            Ok(deletions) => {
+                // Waiting for a commit takes no CPU, and can take seconds when the leader changes.
+                let search_time = started.elapsed();
+                let deleted = commit(&hub, deletions).await;
+                if deleted == 0 {
+                    sleep(PAUSE_MIN.max(search_time * PAUSE_FACTOR)).await;
+                    continue;
+                }
                 debug!(deleted, "deleted expired jobs and blobs");
                 // A pass that reached the limit may have left more to delete, so the next one starts at once.
                 if deleted < EXPIRED_MAX {
@@ -47,10 +52,10 @@ pub async fn run(hub: Hub) {
     }
 }
 
-/// Makes one pass over the projects, and returns how many deletions were committed. The next pass retries the others.
-async fn delete_expired(hub: &Hub) -> Result<usize, Problem> {
+/// Makes one pass over the projects, and returns the deletions that are due.
+async fn find_expired(hub: &Hub) -> Result<Vec<Event>, Problem> {
     if !hub.is_leader() {
-        return Ok(0);
+        return Ok(Vec::new());
     }
     let snapshot = Snapshot::present(hub);
     let world = snapshot.world();
@@ -71,12 +76,16 @@ async fn delete_expired(hub: &Hub) -> Result<usize, Problem> {
     let unclaimed: Vec<Event> =
         unclaimed.take(EXPIRED_MAX).map(|(_, (project, digest))| BlobDeleted { project, digest }.into()).collect();
     if cutoffs.is_empty() && unclaimed.is_empty() {
-        return Ok(0);
+        return Ok(Vec::new());
     }
 
     let expired = expiry::due(snapshot, cutoffs).await?;
-    let deletions = futures::stream::iter([expired, unclaimed].concat())
-        .map(|event| hub.command_as_leader(Command::Fact(event.into())));
+    Ok([expired, unclaimed].concat())
+}
+
+/// Proposes deletions, and returns how many were committed. The next pass retries the others.
+async fn commit(hub: &Hub, deletions: Vec<Event>) -> usize {
+    let deletions = futures::stream::iter(deletions).map(|event| hub.command_as_leader(Command::Fact(event.into())));
     let outcomes: Vec<bool> = deletions.buffer_unordered(IN_FLIGHT_MAX).map(|outcome| outcome.is_ok()).collect().await;
-    Ok(outcomes.into_iter().filter(|was_deleted| *was_deleted).count())
+    outcomes.into_iter().filter(|was_deleted| *was_deleted).count()
 }
