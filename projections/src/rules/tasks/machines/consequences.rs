@@ -64,7 +64,7 @@ fn is_due_to_be_set_aside(world: &World, job: JobId, agent: AgentId) -> bool {
         && !excluded.contains(&agent)
         // One machine that always reports success contradicts all others.
         && (record.contradicted_by.len() >= 2 || !has_peers(2))
-        // So does a program that fails at random.
+        // A program that fails at random contradicts every machine, so at least half of them keep working.
         && has_peers(excluded.len() + 1)
         && excluded.len() < SET_ASIDE_MAX
         && is_dispensable(world, job, agent)
@@ -203,6 +203,8 @@ fn describe(world: &World, e: &TaskSettled, vote: &Claim) -> Option<DisputedResu
 
 /// Keeps an outvoted machine from the project's unchecked work. If the others have succeeded, it also recalls the
 /// machine's earlier results of this program. If they have failed, they may only lack a library.
+///
+/// The machine keeps its unchecked work if the job has a disputed task, or if most machines would then be barred.
 fn blame(world: &mut World, id: JobId, agent: AgentId, have_others_succeeded: bool) {
     world.jobs.count_wrong_results(id, 1);
     let job = &world.jobs[id];
