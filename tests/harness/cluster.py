@@ -251,7 +251,7 @@ class Cluster(contextlib.ExitStack):
     def sh(self, script, code=0):
         """Run a Bash script. Return its stdout, or its stderr if it is expected to fail with `code`."""
         done = self.run(["bash", "-ec", script])
-        assert done.returncode == code, done.stderr[-4000:]
+        assert done.returncode == code, (done.stdout + done.stderr)[-4000:]
         return done.stderr if code else done.stdout
 
     def get(self, path, node="n1"):

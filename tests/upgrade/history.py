@@ -85,7 +85,7 @@ class History:
 
     def check_reuse(self):
         """Extend the sweep by one task, which alone may run."""
-        line = f"run --reuse {self._sweep} --assume-unchanged --save reused --each i=1..4 {SWEEP}"
+        line = f"run --reuse {self._sweep} --set assume_unchanged --save reused --each i=1..4 {SWEEP}"
         self._cluster.forge(line, binary=NEW)
         check_sweep("reused", 4)
         check_nothing_ran_twice()

@@ -29,14 +29,15 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
+_CALL_OPTIONS = _options.ALL_OPTIONS - _options.PROGRAM_SETTINGS
 #: The options that each method honours. It rejects the others.
 _APPLICABLE = {
-    "map": _options.ALL_OPTIONS - {"open", "idle_timeout"},
-    "map_async": _options.ALL_OPTIONS,
-    "submit": _options.ALL_OPTIONS - {"open", "idle_timeout"},
-    "executor": _options.ALL_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions", "verify"},
+    "map": _CALL_OPTIONS - {"open", "idle_timeout"},
+    "map_async": _CALL_OPTIONS,
+    "submit": _CALL_OPTIONS - {"open", "idle_timeout"},
+    "executor": _CALL_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions", "verify"},
     "run": _options.ALL_OPTIONS - {"batch_size", "logs", "return_exceptions", "send"},
-    "kinds": _options.JobOptions.__optional_keys__,
+    "kinds": _options.JobOptions.__optional_keys__ | _options.JOB_SETTINGS,
 }
 #: What to use in place of an option that a method rejects.
 _ALTERNATIVES = {
@@ -86,7 +87,7 @@ class Runner:
         >>> large.map(train, rates, epochs=10)
         >>> large.options(time_limit="8h").run("python train.py", inputs="train.py")
         """
-        merged = dict(self._options) | {name: _snapshot(value) for name, value in options.items()}
+        merged = dict(self._options) | {name: _snapshot(value) for name, value in _options.flatten(options).items()}
         _options.validate(merged)
         return Runner(self._client, {name: value for name, value in merged.items() if value is not None})
 
@@ -181,15 +182,10 @@ class Runner:
         *,
         each: Any = None,
         inputs: Paths = (),
-        writable_inputs: Paths = (),
         outputs: Paths = (),
-        optional_outputs: Paths = (),
         stdout: PathLike | None = None,
         checkpoint: Paths = (),
-        speculate: bool = False,
         reuse: Job[Any] | str | None = None,
-        assume_unchanged: bool = False,
-        unnumbered: bool = False,
         **misplaced: NoReturn,
     ) -> CommandJob:
         """Start a program, once or for each combination of parameters, like ``forge run``.
@@ -207,26 +203,16 @@ class Runner:
             fastest. Its values are iterables, or strings in the CLI's syntax, such as ``"@scans/*.tif"``. If a
             parameter's values are `Path` objects within the current folder, each task gets its own file.
         inputs : path or iterable of paths
-            Files, folders, globs or URLs that every task gets, read-only.
-        writable_inputs : path or iterable of paths
-            Like `inputs`, but each task gets a private copy that it can change.
+            Files, folders, globs or URLs that every task gets, read-only. With ``"PATH:rw"``, each gets its own copy.
         outputs : path or iterable of paths
             Files, folders or globs that the program writes and you want to keep.
-        optional_outputs : path or iterable of paths
-            Like `outputs`, but a task need not produce them.
         stdout : path, optional
             An output file that receives all of stdout, in place of the log.
         checkpoint : path or iterable of paths
             Where the program saves its state. After exit code 85, it is started again with that, on any agent.
-        speculate : bool
-            The program has no side effects, so a slow task may also be started on a second agent.
         reuse : Job or str, optional
             An earlier job. Only the tasks whose command, inputs, image or packages differ from its own are run.
             The agents' own programs are not compared; ``job.status()["after"]`` lists what is and what is not.
-        assume_unchanged : bool
-            Let `reuse` trust that volumes and network data are the same. Required if the tasks have either.
-        unnumbered : bool
-            Set no ``FORGE_TASK`` and ``FORGE_SEED``, so that `reuse` also covers rows that have moved.
 
         Examples
         --------
@@ -240,28 +226,18 @@ class Runner:
         flags = _run.file_flags(
             workdir=workdir,
             inputs=[*listed(options.pop("inputs", None)), *listed(inputs)],
-            writable_inputs=writable_inputs,
             outputs=[*listed(options.pop("outputs", None)), *listed(outputs)],
-            optional_outputs=[*listed(options.pop("optional_outputs", None)), *listed(optional_outputs)],
             stdout=stdout,
             checkpoint=checkpoint,
         )
         flags += _run.package_flags(options.pop("packages", False))
         if reuse:
             flags.append(f"--reuse={reuse.id if isinstance(reuse, Job) else reuse}")
-        switches = {
-            "--speculate": speculate,
-            "--unnumbered": unnumbered,
-            "--assume-unchanged": assume_unchanged,
-        }
-        flags += [switch for switch, is_set in switches.items() if is_set]
         transport = self._transport
         job = CommandJob(transport, _run.submit(transport, command, each, flags, options))
         core_of(job).progress = progress
         if workdir:
-            spec = job.status()["request"]["spec"]
-            declared = [path for name in ("outputs", "optional_outputs", "stdout") for path in listed(spec.get(name))]
-            core_of(job).workdir = WorkdirDestination(workdir, declared, merges_outputs=False)
+            core_of(job).workdir = WorkdirDestination(workdir)
         return job
 
     @property
@@ -278,7 +254,8 @@ class Runner:
         for name in self._options:
             if name not in _APPLICABLE[method]:
                 others = ", ".join(f"`{other}`" for other, names in _APPLICABLE.items() if name in names)
-                fix = _ALTERNATIVES.get((method, name), f"remove it, for example with `.options({name}=None)`")
+                removal = f"set={{'{name}': None}}" if name in _options.SETTINGS else f"{name}=None"
+                fix = _ALTERNATIVES.get((method, name), f"remove it, for example with `.options({removal})`")
                 raise TypeError(f"the option `{name}` does not apply to `{method}`, only to {others}; {fix}")
         return dict(self._options)
 

@@ -166,9 +166,8 @@ class Executor(RealExecutor):
                 info.external_jobid = self._forge.submit(arguments, task.receipt)
                 self.logger.info(f"Submitted job {info.job.jobid} ({task.name}) as {info.external_jobid}")
             task.unstage()
-            with tempfile.TemporaryDirectory(dir=self._scratch.name) as saved:
-                row, failure = self._forge.finish(info.external_jobid, task.options, Path(saved))
-                task.collect(row, Path(saved), failure)
+            row, failure = self._forge.finish(info.external_jobid, task.options)
+            task.collect(row, self._forge.transport(task.options), info.external_jobid, failure)
         except Exception as error:  # Snakemake would wait for ever for a job that is not reported.
             task.unstage()
             if not self._forge.is_interrupted:

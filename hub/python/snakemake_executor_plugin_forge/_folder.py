@@ -1,5 +1,6 @@
 """The working directory of a job: the workflow's folder without what other jobs are writing. All paths are absolute."""
 
+import contextlib
 import os
 import shutil
 import time
@@ -10,8 +11,8 @@ from typing import Any
 from snakemake.io import is_flagged
 from snakemake.sourcecache import LocalSourceFile
 
-from forge_hub.files import _inputs, _workdir
-from forge_hub.files._private import IGNORE_FILE, InputFilter, well_known
+from forge_hub.files import _folder, _inputs
+from forge_hub.files._private import IGNORE_FILE, refuse_secrets, well_known
 
 from ._layout import Layout, is_within, is_within_any
 
@@ -56,37 +57,41 @@ class Folder:
         return [step for step in steps if not any(is_within(root, str(step)) for root in self.roots)]
 
     def select(self, jobs: list[Any], layout: Layout, skipped: set[str]) -> tuple[set[str], dict[str, str]]:
-        """Return what some jobs get without declaring it, and why other paths are left out."""
-        left_out = dict.fromkeys(self._changing - self._upstream(jobs), "temporary, or not from an earlier job")
+        """Return what some jobs get without declaring it, and why other files are only placeholders."""
+        upstream = self._upstream(jobs)
+        withheld = {os.path.abspath(path): "temporary" for path in upstream if is_flagged(path, "temp")}
+        # What other jobs are writing may or may not exist yet, here as in a local run.
+        skipped = {*skipped, *self._changing.difference(map(os.path.abspath, upstream)), *self.roots}
         # A workflow's data is often far larger than a working directory may be, and each job needs little of it.
-        declared = filter(self.contains, (self._inputs | self.products) - left_out.keys())
+        declared = filter(self.contains, (self._inputs | self.products) - withheld.keys() - skipped)
         total_bytes = 0
         for size, path in sorted((os.path.getsize(path), path) for path in declared if os.path.isfile(path)):
             total_bytes += size
             if total_bytes > self._declared_bytes_max:
-                left_out[path] = "beyond --forge-folder-mb"
-        skipped = {*skipped, *left_out, *self.roots, *map(str, Path.home().resolve().glob(".*"))}
+                withheld[path] = "beyond --forge-folder-mb"
+        skipped.update(map(str, Path.home().resolve().glob(".*")))
         skipped.update(os.path.join(root, ".snakemake") for root in self.roots)
         paths = set()
-        for root in self.roots:
-            if not layout.is_in_place(root):
-                found = _workdir.select(Path(root), lambda name, root=root: os.path.join(root, name) in skipped)
-                paths.update(os.path.join(root, name) for name in found.files)
-                left_out |= {os.path.join(root, name): reason for name, reason in found.left_out.items()}
-        # A link to a folder stands for the files that travel of that folder.
-        for link in [path for path in paths if os.path.islink(path) and os.path.isdir(path)]:
-            target = os.path.realpath(link)
-            if not is_within(link, target):
-                found = _workdir.select(Path(target), lambda name, root=target: os.path.join(root, name) in left_out)
-                paths.update(os.path.join(link, name) for name in found.files)
-        return paths, left_out
+        placeholders = {}
+        for root in (Path(root) for root in self.roots if not layout.is_in_place(root)):
+            found = _folder.select(root, keeps_links=False, is_skipped=lambda path: str(path) in skipped)
+            sent = {}
+            for name, source in found.files.items():
+                steps = (source, *source.parents, source.resolve())
+                reason = found.withheld.get(name) or next(filter(None, map(withheld.get, map(str, steps))), None)
+                if reason:
+                    placeholders[str(source)] = reason
+                elif source.exists():
+                    sent[name] = source
+            _folder.check_size(root, sent)
+            paths.update(map(str, sent.values()))
+        return paths, placeholders
 
-    def _upstream(self, jobs: list[Any]) -> set[str]:
-        """Return the products that are certain to be complete, and to stay, while these jobs run."""
+    def _upstream(self, jobs: list[Any]) -> list[Any]:
+        """Return the products that are certain to be complete while these jobs run."""
         checkpoints = [job for job in self._known_jobs if job.is_checkpoint and self._dag.finished(job)]
         earlier = self._dag.bfs(self._dag.dependencies, *jobs)
-        products = (path for job in {*earlier, *checkpoints} for path in job.products())
-        return {os.path.abspath(path) for path in products if not is_flagged(path, "temp")}
+        return [path for job in {*earlier, *checkpoints} for path in job.products()]
 
     def stage(self, stage: Path, layout: Layout, selected: set[str], sent: Collection[str]) -> list[str]:
         """Link a job's files into two folders, since a command line cannot hold them all, and return their options.
@@ -116,6 +121,15 @@ class Folder:
         return options
 
 
+def stage_placeholders(folder: Path, layout: Layout, paths: Iterable[str]) -> None:
+    """Create sparse files without permissions, which `forge run` sends as placeholders."""
+    for path in filter(os.path.isfile, paths):
+        # Snakemake may delete a temporary file at any time.
+        with contextlib.suppress(FileNotFoundError), _entry(folder, layout.place(path)).open("xb") as file:
+            os.fchmod(file.fileno(), 0)
+            file.truncate(os.path.getsize(path))
+
+
 def _entry(folder: Path, place: str) -> Path:
     (folder / place).parent.mkdir(parents=True, exist_ok=True)
     return folder / place
@@ -129,8 +143,10 @@ def is_private(path: str) -> bool:
 
 def contents(paths: Iterable[str]) -> set[str]:
     """Return the files and empty folders that travel if these paths are named as inputs."""
-    private = InputFilter()
-    return {str(file) for path in filter(os.path.exists, paths) for file in _inputs.walk(Path(path), (), private)}
+    suspicious: set[Path] = set()
+    files = {file for path in filter(os.path.exists, paths) for file in _inputs.contents(Path(path), suspicious)}
+    refuse_secrets([os.path.relpath(file) for file in suspicious - files])
+    return set(map(str, files))
 
 
 def stamp(path: str) -> str:

@@ -1,4 +1,4 @@
-"""Submits, follows and saves jobs with the `forge` program, of which it reads only JSON."""
+"""Submits and follows jobs with the `forge` program, of which it reads only JSON."""
 
 import argparse
 import contextlib
@@ -16,7 +16,8 @@ from typing import IO, Any
 from snakemake.logging import logger
 from snakemake_interface_common.exceptions import WorkflowError
 
-from forge_hub.transport import _program
+from forge_hub.transport import _context, _program
+from forge_hub.transport._transport import Transport
 
 #: The options of `forge run` that select a hub, which every other command needs too.
 _HUB_OPTIONS = ("context", "url", "key", "ca", "in-project")
@@ -38,12 +39,13 @@ class Options:
         for name in _HUB_OPTIONS:
             parser.add_argument(f"--{name}", dest=name)
         parser.add_argument("--volume", action="append", default=[])
-        parser.add_argument("--input", "--writable-input", action="extend", nargs="+", default=[])
+        parser.add_argument("--input", action="extend", nargs="+", default=[])
         known = vars(parser.parse_known_args(words)[0])
         self.words = list(words)
         self.hub = [f"--{name}={known[name]}" for name in _HUB_OPTIONS if known[name]]
         self.volumes: list[str] = [volume for value in known["volume"] for volume in value.split(",")]
-        self.inputs: list[str] = known["input"]
+        self.inputs: list[str] = [value.removesuffix(":rw") for value in known["input"]]
+        self.access = (known["url"], known["key"], known["ca"], known["context"])
 
     def with_defaults(self, defaults: dict[str, str]) -> list[str]:
         given = {word.partition("=")[0] for word in self.words}
@@ -68,7 +70,19 @@ class Forge:
         #: Whether each running command submits a job.
         self._processes: dict[subprocess.Popen[bytes], bool] = {}
         self._reported_at: dict[str, float] = {}
+        self._transports: dict[object, Transport] = {}
         self.is_interrupted = False
+
+    def transport(self, options: Options) -> Transport:
+        """Return the connection to a job's hub, through which its files are saved."""
+        with self._lock:
+            if options.access not in self._transports:
+                self._transports[options.access] = Transport(_context.resolve(*options.access), self._check_running)
+            return self._transports[options.access].waiting()
+
+    def _check_running(self) -> None:
+        if self.is_interrupted:
+            raise WorkflowError("the workflow was interrupted")
 
     def check(self, options: Options) -> None:
         """Fail if the hub cannot be reached at the start, when a wrong URL is likelier than an outage."""
@@ -100,8 +114,8 @@ class Forge:
         # Compare the creation times, because another hub may have a different job with the same ID.
         return job if job["created_at"] == submitted["created_at"] else None
 
-    def finish(self, job_id: str, options: Options, folder: Path | None) -> tuple[dict[str, Any], str | None]:
-        """Wait for a job, relay its output and save its files. Return its task's row, and why it has failed."""
+    def finish(self, job_id: str, options: Options) -> tuple[dict[str, Any], str | None]:
+        """Wait for a job and relay its output. Return its task's row, and why it has failed."""
         logs = ["logs", job_id, "--task=0", "--follow", *options.hub]
         has_relayed = False
         job = self._wait(job_id, options, FOLLOW_AFTER_SECONDS)
@@ -114,7 +128,6 @@ class Forge:
             job = self._wait(job_id, options, WAIT_SECONDS)
         has_failed = job["state"] != "succeeded"
         flags = ["--failed"] if has_failed else []
-        flags += [f"--save={folder}"] if folder else []
         rows = self._read(["job", "result", job_id, *flags, *options.hub])["data"]
         task = rows[0] if rows else {}
         if task.get("stderr_bytes") and not has_relayed:
@@ -169,8 +182,7 @@ class Forge:
     def _run(self, arguments: list[str], stdout: IO[bytes] | None) -> None:
         """Run a command and log its notices. Without `stdout`, it prints the lines of a task's log."""
         with self._lock:
-            if self.is_interrupted:
-                raise WorkflowError("the workflow was interrupted")
+            self._check_running()
             process = subprocess.Popen(
                 [self._program, "-o", "json", *arguments],
                 env=self._variables,

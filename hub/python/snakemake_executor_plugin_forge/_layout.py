@@ -81,6 +81,11 @@ class Layout:
             return os.path.normpath(f"{VOLUME}/{os.path.relpath(path, self.volume.path)}")
         return os.path.normpath(f"{TOP}/{self.place(path)}")
 
+    def client_paths(self, roots: Iterable[str]) -> dict[str, object]:
+        """Return the spec's `client`, with which tasks see the workflow's folders at their own paths."""
+        folders = [{"path": root, "input": self.place(root)} for root in sorted(roots) if not self.is_in_place(root)]
+        return {"home": str(Path.home()), "folders": folders}
+
     def relocator(self, folders: Iterable[str]) -> Callable[[str], str]:
         """Return a function that replaces these folders in a text, where the task has them under another path."""
         starts = ("/",) if self._is_nested and not self.volume else ("/", "..")
@@ -107,7 +112,7 @@ def find_volume(forge: Forge, options: Options, group: str, folder: Path) -> Vol
     flags = options.with_defaults({"--name": "find the workflow's volume", "--group": group, "--memory": "64MB"})
     job_id = forge.submit([*flags, f"--input={script}={script.name}", "--", "bash", script.name], folder / "probe.json")
     try:
-        task, failure = forge.finish(job_id, options, None)
+        task, failure = forge.finish(job_id, options)
     except KeyboardInterrupt:
         forge.cancel(job_id, options)
         raise

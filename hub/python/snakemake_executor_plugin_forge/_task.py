@@ -5,6 +5,7 @@ A plain ``shell:`` rule runs as it is, so that its image or agent needs no Pytho
 
 import glob
 import hashlib
+import itertools
 import json
 import os
 import re
@@ -19,11 +20,13 @@ from snakemake.logging import logger
 from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
-from forge_hub.files._private import NAMED_MAX, InputFilter
+from forge_hub.files import _changes, _saving
+from forge_hub.files._private import IGNORE_FILE, NAMED_MAX, InputFilter, well_known
+from forge_hub.transport._transport import Transport
 
 from . import _returns, _software
-from ._folder import Folder, contents, is_private, scripts, stamp, start_folder
-from ._forge import Options
+from ._folder import Folder, contents, scripts, stage_placeholders, stamp, start_folder
+from ._forge import Options, warn
 from ._layout import TOP, Layout, Volume, is_within_any
 from ._values import program
 from ._variables import Variables
@@ -72,7 +75,7 @@ class Task:
         self._variables = variables.values
         self._exports = variables.exports(self._relocate)
         self._products = set(map(os.path.abspath, products))
-        self._private = sorted(filter(is_private, self._products))
+        self._protected: set[str] = set()
         sources = (path for path in folder.sources - self._products if not self._layout.is_in_place(path))
         self._named = {*map(os.path.abspath, inputs), *sources} - {os.getcwd()}
         volumes = (os.path.abspath(volume.partition(":")[0]) for volume in options.volumes)
@@ -80,8 +83,7 @@ class Task:
         skipped = {*filter(os.path.isdir, self._named), *self._products, *volumes, *given}
         self._selected, left_out = folder.select(self._members, self._layout, skipped)
         self._sent = {path: stamp(path) for path in self._selected | contents(self._named)}
-        lacking = filter(os.path.exists, left_out.keys() - self._named - skipped)
-        self._left_out = _first([f"{os.path.relpath(path)!r} ({left_out[path]})" for path in sorted(lacking)])
+        self._unsent = {path: reason for path, reason in sorted(left_out.items()) if path not in self._sent}
 
     def _travelling(self, paths: Iterable[Any]) -> list[str]:
         """Return the paths that have to be copied. For a job with a volume, outside ones are taken to be on it."""
@@ -144,6 +146,7 @@ class Task:
         self._sent = {path: version for path, version in self._sent.items() if os.path.exists(path)}
         files = self._folder.stage(self._record / "stage", self._layout, self._selected, self._sent)
         own = self._record / "stage/own"
+        stage_placeholders(own, self._layout, self._unsent)
         if self.needs_snakemake:
             (own / ".forge-main.py").write_text(self._program())
             snakefiles = {self._layout.place(path): text for path, text in self._folder.snakefiles.items()}
@@ -154,6 +157,7 @@ class Task:
         (self._record / "sent.json").write_text(json.dumps(record))
         return [
             *files,
+            f"--set=client={json.dumps(self._layout.client_paths(self._folder.roots))}",
             *(f"--env={name}" for name in self._variables if name not in self._exports),
             *self.options.with_defaults({"--name": self.name, "--group": group, **self._resources()}),
             *("--", "bash", ".forge-task.sh"),
@@ -201,7 +205,6 @@ class Task:
             "stale": self._removed_outputs(),
             "products": sorted(self._products),
             "updated": sorted(self._products & self._named),
-            "private": self._private,
         }
         lines = [f"{name}={shlex.quote(text)}" for name, text in texts.items()]
         lines += [f"{name}=({shlex.join(map(layout.place, paths))})" for name, paths in lists.items()]
@@ -240,35 +243,49 @@ class Task:
         command = self._relocate(command).replace("<TBD>", "@FORGE_TMPDIR@")
         return f'echo {shlex.quote(command)} > "$TMPDIR/.forge-rule.sh"\n{name} "$TMPDIR/.forge-rule.sh"'
 
-    def collect(self, row: dict[str, Any], saved: Path, failure: str | None) -> None:
-        """Move the files that have come back to their places, and raise the job's `failure` or any that this causes."""
-        shutil.rmtree(self._record)
+    def collect(self, row: dict[str, Any], hub: Transport, job_id: str, failure: str | None) -> None:
+        """Save the files that have come back, and raise the job's `failure` or any that this causes."""
         ignored = InputFilter()
-        changes = _returns.read(saved, self._layout, self._private)
-        changes = {path: change for path, change in changes.items() if not self._is_discarded(path, ignored)}
-        with _returns.LOCK:
-            # An `update()` folder comes back whole.
-            for path in self._products & self._named:
-                if not failure:
-                    shutil.rmtree(path, ignore_errors=True)
-            refused = _returns.apply(changes, self._folder, self._sent, self._named, self._products)
+        changes = {}
+        for entry in _changes.read(hub, f"/v1/jobs/{job_id}", "strict").files:
+            if not self._is_discarded(path := self._layout.local(entry["path"]), ignored):
+                target = entry["target"] and self._layout.local(_saving.target_of(entry["path"], entry))
+                changes[path] = {**entry, "target": target}
+        for message in sorted(self._protected)[:NAMED_MAX]:
+            warn(message)
+        # An `update()` folder comes back whole.
+        for path in self._products & self._named:
+            if not failure:
+                shutil.rmtree(path, ignore_errors=True)
+        refused = _returns.save(hub, changes, self._folder, {*self._sent, *self._named}, self._products)
+        shutil.rmtree(self._record)
         if deleted := list(filter(os.path.exists, map(self._layout.local, row.get("deleted", ())))):
             logger.info(f"Deleted by {self.name}, but kept here: {_first(list(map(os.path.relpath, deleted)))}")
         problems = [failure] if failure else []
         if refused:
             fix = "list such a file under `output:`, or discard it with `shadow:` or in a .forgeignore"
             problems.append(f"undeclared changes were not applied: {_first(refused)}; {fix}")
-        if failure and self._left_out:
-            problems.append(f"not sent: {self._left_out}; a rule that needs one has to list it under `input:`")
+        if failure and self._unsent:
+            unsent = _first([f"{os.path.relpath(path)!r} ({reason})" for path, reason in self._unsent.items()])
+            problems.append(f"not sent: {unsent}; a rule that needs one has to list it under `input:`")
         if problems:
             raise WorkflowError("\n".join(problems))
 
     def _is_discarded(self, path: str, ignored: InputFilter) -> bool:
-        """Return whether a change is undeclared, and either ignored or gone with a local run's shadow directory."""
-        if is_within_any(path, self._products):
+        """Return whether an undeclared change is private, ignored or gone with a local run's shadow directory."""
+        steps = [Path(path), *Path(path).parents]
+        unnamed = list(itertools.takewhile(lambda step: str(step) not in self._products, steps))
+        is_product = unnamed != steps
+        for step in unnamed if is_product else self._folder.steps(path):
+            if reason := well_known(step):
+                self._protected.add(
+                    f"not saving `{os.path.relpath(step)}` ({reason}); to save it, name it as an output"
+                )
+                return True
+            if not is_product and (step.name.startswith(".snakemake") or ignored.check_name(step) == IGNORE_FILE):
+                return True
+        if is_product:
             return False
-        if any(step.name.startswith(".snakemake") or ignored.check_name(step) for step in self._folder.steps(path)):
-            return True
         if None in self._shadows:
             return False
         # A shallow shadow directory links to the top-level folders, so files written in those are kept.

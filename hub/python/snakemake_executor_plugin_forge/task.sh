@@ -7,7 +7,6 @@
 #   stale      its outputs on that volume, which an attempt on a lost agent may have left
 #   products   its other outputs, logs and benchmarks
 #   updated    those products that were sent, for `update()`
-#   private    those products that `forge job result` would not save under their own names
 exec >&2
 if [ -n "$volume" ] && [ ! -d "$workdir/.snakemake" ]; then
     echo "This agent's volume $volume does not have the working directory $workdir."
@@ -46,9 +45,6 @@ done
 for product in "${updated[@]}"; do
     # This counts as a change, so that all of a folder comes back.
     [ ! -d "$product" ] || chmod -R u+r "./$product" || code=1
-done
-for number in "${!private[@]}"; do
-    [ -e "${private[number]}" ] && mkdir -p forge-private && mv -- "${private[number]}" forge-private/$number
 done
 rm -f -- "${links[@]}"
 [ -n "$volume" ] || rm -rf -- "$workdir/.snakemake"

@@ -39,7 +39,7 @@ def test_plain_task_is_reproduced_and_can_be_changed(lab):
     Path("sim.sh").write_text(
         'echo $(cat data/*) $MODE "$FORGE_PARAM_note"; echo $FORGE_SEED $FORGE_TASK $OMP_NUM_THREADS $2 > $1'
     )
-    options = "--each rows.csv --input '{f}' --seed 7 --cpus 2 --env 'MODE=m{task}' --output 'out/{f.name}'"
+    options = "--each rows.csv --input '{f}' --set seed=7 --cpus 2 --env 'MODE=m{task}' --output 'out/{f.name}'"
     job = run(lab, options + " --input sim.sh -- sh sim.sh 'out/{f.name}' '{seed}'")
     assert reproduce(lab, job, 1) == "B m1 {x} $y\n"
     assert lab.sh("cd 'the task'; . ./env.sh; echo $MODE $FORGE_PARAM_note") == "m1 {x} $y\n"

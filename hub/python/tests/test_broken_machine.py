@@ -7,6 +7,7 @@ import shutil
 import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -89,7 +90,9 @@ def test_function_loses_no_call(fleet: Fleet) -> None:
     assert finish(fleet, job)["detail"] == f"raised OSError: {ERROR}"
 
 
-def test_failed_build_loses_no_call(fleet: Fleet) -> None:
+def test_failed_build_loses_no_call(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UV_FIND_LINKS", str(Path("sound-index").absolute()))
+    monkeypatch.setenv("UV_OFFLINE", "1")
     if not shutil.which("uv"):
         pytest.skip("requires uv")
     with zipfile.ZipFile("sound-index/fitting-1.0-py3-none-any.whl", "w") as wheel:

@@ -58,7 +58,7 @@ def test_arguments_override_the_environment_which_overrides_the_file(
 
 
 def test_every_documented_option_is_converted() -> None:
-    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS | {"progress"}
+    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS - _options.SETTINGS | {"progress", "set"}
 
 
 @pytest.mark.parametrize(

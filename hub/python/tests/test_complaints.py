@@ -156,7 +156,6 @@ def test_large_argument_reaches_each_agent_once(fleet: Fleet) -> None:
     assert (stored() - stored_before) / size == pytest.approx(1, abs=0.1)
 
 
-@pytest.mark.filterwarnings("ignore:.*exists on this machine")
 def test_own_module_travels_and_an_edit_arrives_with_the_next_call(
     hub: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,9 +167,9 @@ def test_own_module_travels_and_an_edit_arrives_with_the_next_call(
     def call(x: int) -> tuple[int, bool]:
         import helpers
 
-        return helpers.scale(x), helpers.__file__.startswith(folder)
+        return helpers.scale(x), os.stat(helpers.__file__).st_ino == original
 
-    folder = str(tmp_path)
+    original = os.stat("helpers.py").st_ino
     assert hub.submit(call, 10).result() == (20, False)
     (tmp_path / "constants.py").write_text("FACTOR = 3\n")
     assert hub.submit(call, 10).result() == (30, False)
@@ -195,7 +194,9 @@ def test_job_is_never_placed_on_another_version_of_python(hub: Client, monkeypat
     job.cancel()
 
 
-def test_environment_is_built_once_per_agent(fleet: Fleet) -> None:
+def test_environment_is_built_once_per_agent(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UV_FIND_LINKS", str(fleet.folder / "wheels"))
+    monkeypatch.setenv("UV_OFFLINE", "1")
     if not shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])):
         pytest.skip("requires uv")
     with zipfile.ZipFile(fleet.folder / "wheels/answer-1-py3-none-any.whl", "w") as wheel:

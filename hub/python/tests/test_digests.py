@@ -40,7 +40,12 @@ def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse
     def run(client: Client, words: str, failures: int = 0, reuse: Any = None, **options: Any) -> Any:
         rows = [{"word": word, "files": file_counts[word]} for word in words]
         command = ["sh", "-c", SCRIPT, "sh", "{word}", "{files}", str(failures)]
-        return client.options(**options).run(command, each=rows, outputs="out", unnumbered=True, reuse=reuse).wait()
+        return (
+            client.options(set={"unnumbered": True})
+            .options(**options)
+            .run(command, each=rows, outputs="out", reuse=reuse)
+            .wait()
+        )
 
     def expected(words: str) -> str:
         numbers = "".join(f"{n}\n" for n in range(1, 501)).encode()
@@ -54,7 +59,7 @@ def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse
     first = run(hub, "ab")
     assert reported(first) == expected("ab")
     # On another hub and agent, with the word omitted from the log.
-    assert reported(run(host, "ab", log_limit=100)) == expected("ab")
+    assert reported(run(host, "ab", set={"log_limit_bytes": 100})) == expected("ab")
     retried = run(hub, "ab", failures=1).retry(retries=1)
     assert (reported(retried), retried.status()["progress"]["reused"]) == (expected("ab"), 1)
     moved = run(hub, "cba", reuse=first)

@@ -18,6 +18,7 @@ import pytest
 
 from forge_hub import ForgeWarning, InvalidRequestError
 from forge_hub.project import _environment
+from forge_hub.project._disk import File
 from forge_hub.project._environment import RecordingPickler, capture
 from forge_hub.project._layout import SITE_PACKAGES, Environment, mirrored
 
@@ -64,13 +65,13 @@ def needs(obj: object, pin: bool = True) -> tuple[bytes, Environment]:
 
 def own(environment: Environment) -> list[str]:
     """Return the files that are shipped, relative to their folders on `sys.path`."""
-    paths = [path for path, file in environment.files.items() if file]
+    paths = [path for path, file in environment.files.items() if isinstance(file, File)]
     folders = [f"{folder}/" for folder in environment.import_path]
     return [path.removeprefix(folder) for path in paths for folder in folders if path.startswith(folder)]
 
 
 def run_on_worker(environment: Environment, folder: Path, code: str, given: bytes = b"") -> bytes:
-    write(folder, {path: file.contents.decode() for path, file in environment.files.items() if file})
+    write(folder, {path: file.contents.decode() for path, file in environment.files.items() if isinstance(file, File)})
     variables = {"PYTHONPATH": os.pathsep.join(environment.import_path)}
     return subprocess.check_output([sys.executable, "-S", "-c", code], input=given, cwd=folder, env=variables)
 

@@ -74,7 +74,8 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
 
 
 def test_absolute_path_of_an_input_leads_to_it(hub: Client) -> None:
-    assert hub.options(inputs="data/b.txt").map(os.listdir, [Path("data").absolute()]) == [["b.txt"]]
+    path = Path("data/b.txt").absolute()
+    assert hub.options(inputs="data/b.txt").map(Path.read_text, [path]) == [path.read_text()]
 
 
 def test_small_outputs_are_downloaded_together(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,8 +88,13 @@ def test_small_outputs_are_downloaded_together(hub: Client, monkeypatch: pytest.
 
 def test_call_gets_only_the_files_that_it_selects(hub: Client) -> None:
     paths = sorted(Path("data").glob("*.txt"))
-    values = hub.options(inputs=lambda path: path).map(lambda path: (os.listdir("data"), path.read_text()), paths)
-    assert values == [([path.name], path.read_text()) for path in paths]
+
+    def look(path: Path) -> tuple[list[str], list[str], str]:
+        readable = [name for name in glob.glob("data/*.txt") if os.access(name, os.R_OK)]
+        return sorted(os.listdir("data")), readable, path.read_text()
+
+    values = hub.options(inputs=lambda path: path).map(look, paths)
+    assert values == [(sorted(os.listdir("data")), [str(path)], path.read_text()) for path in paths]
 
 
 def test_selector_gets_the_keywords_that_it_accepts(hub: Client) -> None:
@@ -169,15 +175,11 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
     assert glob.glob("**/equal", recursive=True) == ["equal"]
 
 
-def test_file_that_was_left_out_is_named_only_if_a_call_looks_for_it(hub: Client) -> None:
-    def warnings_of(function: object, path: str, inputs: str | None = None) -> str:
-        return hub.options(inputs=inputs).submit(function, path).wait().log(stream="stderr")
-
-    assert "looked for `data/*`" in warnings_of(glob.glob, "data/*")
-    assert "looked for `data/*.txt`" in warnings_of(glob.glob, "data/*.txt", "data/a.txt")
-    assert warnings_of(glob.glob, "data/*.txt", "data") == ""
-    assert warnings_of(glob.glob, "absent/*") == ""
-    assert warnings_of(repr, "data/a.txt") == ""
+def test_file_that_was_not_sent_is_listed_and_cannot_be_opened(hub: Client) -> None:
+    assert sorted(hub.submit(glob.glob, "data/*").result()) == sorted(glob.glob("data/*"))
+    with pytest.raises(PermissionError) as raised:
+        hub.submit(Path.read_text, Path("data/b.txt")).result()
+    assert "inputs=" in str(raised.value.__cause__)
 
 
 def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,7 +203,6 @@ def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch:
 def test_file_in_the_workers_home_is_named(hub: Client) -> None:
     # The variable keeps other tests off this worker.
     runner = hub.options(env={"TEST": "home"})
-    for name, is_named in {".cache": False, "model.bin": True}.items():
-        job = runner.submit(lambda name: (Path.home() / name).touch(), name)
-        job.result()
-        assert (f"`~/{name}` will be discarded" in job.log(stream="stderr")) == is_named
+    runner.submit(lambda: (Path.home() / ".history").touch()).result()
+    with pytest.warns(UserWarning, match="discarded: `~/model.bin`"):
+        runner.submit(lambda: (Path.home() / "model.bin").touch()).result()

@@ -175,7 +175,7 @@ def test_program_that_is_not_reproducible_fails_and_blames_nobody(fleet: Fleet) 
 
 def test_copies_of_a_command_run_under_like_conditions(fleet: Fleet) -> None:
     script = "echo $FORGE_ATTEMPT $PYTHONHASHSEED $SOURCE_DATE_EPOCH $OMP_NUM_THREADS; seq 1000; date +%N >&2"
-    job = fleet.command(script, "--verify critical --log-limit 1K")
+    job = fleet.command(script, "--verify critical --set log_limit_bytes=1K")
     assert job.status()["state"] == "succeeded"
     assert job.log(0).startswith("1 0 315619200 1\n")
     assert fleet.disputes(job) == []

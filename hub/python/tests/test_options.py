@@ -13,6 +13,7 @@ import pytest
 from proxy import Proxy
 
 from forge_hub import CallOptions, Client, CommandJob, InvalidRequestError, PythonJob
+from forge_hub.jobs._options import SETTINGS
 
 STARTS: dict[str, Callable[..., Any]] = {
     "map": lambda hub, **keywords: hub.map(abs, [1], **keywords),
@@ -46,7 +47,7 @@ def test_misplaced_option_is_rejected_before_any_request(client: Client, proxy: 
         STARTS[method](client, memory="2G")
     for name, value in INAPPLICABLE[method].items():
         with pytest.raises(TypeError, match=f"`{name}` does not apply"):
-            STARTS[method](client.options(**{name: value}))
+            STARTS[method](client.options(**({"set": {name: value}} if name in SETTINGS else {name: value})))
     assert not proxy.requests
 
 

@@ -148,7 +148,7 @@ def test_job_stays_open_only_while_its_executor_sends_keepalives(
     hub: Client, client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_pool, "KEEPALIVE_SECONDS", 0.1)
-    with client.options(idle_timeout=2).executor(1) as pool:
+    with client.options(set={"idle_timeout": 2}).executor(1) as pool:
         job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
         with pytest.raises(TimeoutError):
             job.wait(3)

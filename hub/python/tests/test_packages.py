@@ -20,6 +20,18 @@ from forge_hub.project._environment import EXCLUDED_MARKER, python_version
 
 UV = shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))
 PROJECT = "[project]\nname = 'study'\nversion = '1'\ndependencies = ['greeting']\n"
+BACKEND = """
+import zipfile
+
+def build_wheel(folder, *_, **__):
+    name = "unbuilt-1.0-py3-none-any.whl"
+    with zipfile.ZipFile(f"{folder}/{name}", "w") as wheel:
+        wheel.writestr("unbuilt.py", "ANSWER = 42")
+        wheel.writestr("unbuilt-1.0.dist-info/METADATA", "Metadata-Version: 2.1\\nName: unbuilt\\nVersion: 1.0")
+        wheel.writestr("unbuilt-1.0.dist-info/WHEEL", "Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any")
+        wheel.writestr("unbuilt-1.0.dist-info/RECORD", "")
+    return name
+"""
 
 pytestmark = pytest.mark.skipif(not UV, reason="requires uv")
 
@@ -47,7 +59,7 @@ def index(tmp_path_factory: pytest.TempPathFactory) -> Path:
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
         wheel.writestr(f"{info}/RECORD", "")
     source = tmp_path_factory.mktemp("source")
-    (source / "backend.py").write_text(escape)
+    (source / "backend.py").write_text(escape + BACKEND)
     (source / "pyproject.toml").write_text("[build-system]\nrequires=[]\nbuild-backend='backend'\nbackend-path=['.']")
     with tarfile.open(folder / "unbuilt-1.0.tar.gz", "w:gz") as archive:
         archive.add(source, "unbuilt-1.0")
@@ -61,12 +73,13 @@ def offline(index: Path) -> Iterator[forge_hub.Client]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("UV_OFFLINE", "1")
         patch.setenv("UV_FIND_LINKS", str(index))
+        patch.setenv("XDG_CACHE_HOME", str(index.with_name("cache")))
         try:
             hub = forge_hub.local(cpus=2, isolate=True)
         finally:
             os.umask(umask)
-    with hub:
-        yield hub
+        with hub:
+            yield hub
 
 
 def require_confinement(hub: forge_hub.Client) -> None:
@@ -117,10 +130,20 @@ def test_wheel_runs_only_in_the_sandbox_and_cannot_be_changed(offline: forge_hub
     assert not (index / "escaped").exists()
 
 
-def test_source_distribution_is_not_built(offline: forge_hub.Client, index: Path) -> None:
+def test_client_builds_a_dependency_without_a_wheel(offline: forge_hub.Client) -> None:
+    runner = offline.options(packages=["dependent"])
+    assert runner.submit(lambda: __import__("unbuilt").ANSWER).result() == 42
+    job = runner.run(["python3", "-c", "import unbuilt; print(unbuilt.ANSWER)"])
+    job.result()
+    assert job.log(0) == "42\n"
+
+
+def test_agent_builds_no_source_distribution(offline: forge_hub.Client, index: Path) -> None:
     (index / "escaped").unlink(missing_ok=True)
+    request = {"kind": "command", "spec": {"argv": ["true"], "packages": ["unbuilt"]}}
+    job = offline.job(offline.request("POST", "/v1/jobs", request)["id"])
     with pytest.raises(forge_hub.ForgeError, match=r"(?s)cannot install the job's software.*unbuilt.*wheels"):
-        offline.options(packages=["unbuilt"]).map(abs, range(10))
+        job.result()
     assert not (index / "escaped").exists()
 
 

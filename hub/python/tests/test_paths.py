@@ -58,11 +58,7 @@ class Python:
 
     def list_files(self, workdir, inputs):
         runner = self.hub.options(workdir=workdir, inputs=inputs)
-        paths = runner.submit(subprocess.check_output, LIST_FILES).result().decode().split()
-        if not workdir:
-            # The worker's own modules are in the same folder.
-            paths = [path for path in paths if not path.startswith((".forge/", "cloudpickle/"))]
-        return " ".join(paths)
+        return runner.submit(subprocess.check_output, LIST_FILES).result().decode()
 
     def start(self, scripts):
         commands = [["sh", "-c", script] for script in scripts]

@@ -51,7 +51,7 @@ def run(lab, way, script, inputs=(), outputs=()):
 
 def send(lab, way, *inputs):
     """Return the files that a task finds in the folder `work`, and the warnings."""
-    said = run(lab, way, "find -L work -type f >found", inputs, ["found"])
+    said = run(lab, way, "find -L work -type f -readable >found", inputs, ["found"])
     return set(Path("found").read_text().split()), said
 
 
@@ -59,11 +59,13 @@ def test_manual_lists_exactly_these_names():
     assert documented("Version control") == _private.VERSION_CONTROL
     assert documented("Credential") == _private.CREDENTIALS
     assert documented("Data directories") == sum(_private.DATA_DIRECTORIES, ())
+    assert documented("Suspicious extensions") == _private.SECRET_EXTENSIONS
+    assert documented("Suspicious words") == _private.SECRET_WORDS
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_folder_leaves_out_private_files_unless_they_are_named(lab, way):
-    ordinary = {"work/answers.key", "work/.env.example", "work/.gitignore", "work/venv/.env/pyvenv.cfg"}
+    ordinary = {"work/keys.csv", "work/.env.example", "work/.gitignore"}
     named = {"work/only/.env", "work/named.pem", "work/.git/HEAD"}
     create(f"work/sub/{name}{'file' * name.endswith('/')}" for name in documented("Credential"))
     create(f"work/sub/{name}/config" for name in documented("Version control"))

@@ -42,6 +42,7 @@ with forge_hub.Client(*sys.argv[1:]) as client:
             (ROOT / "conf" / name).write_text(text)
             assert hub.map(read, [name]) == [read(name)]
             assert pool.submit(read, "a.yaml").result() == captured
+    (ROOT / "run.log").touch()
     first = hub.submit(worker).result()
     (ROOT / "run.log").write_text("progress")
     assert hub.submit(worker).result() == first
@@ -62,13 +63,12 @@ def test_paths_from_file_lead_to_current_files(hub: forge_hub.LocalClient, tmp_p
     assert (tmp_path / "results/sizes").read_text() == "[1, 2000000]"
 
 
-def test_ignored_folder_is_reported_once_a_call_looks_for_it(hub: forge_hub.LocalClient, tmp_path: Path) -> None:
+def test_git_ignored_folder_is_listed(hub: forge_hub.LocalClient, tmp_path: Path) -> None:
     script = """if True:
         import forge_hub, sys, tools
         hub = forge_hub.Client(*sys.argv[1:]).options(packages=False)
-        assert not hub.submit(tools.idle).wait().log(stream="stderr")
-        assert f"looked for `{tools.DATA}`" in hub.submit(tools.read).wait().log(stream="stderr")"""
-    tools = "import os\nDATA = os.path.dirname(__file__) + '/data'\ndef idle(): pass\ndef read(): list(os.walk(DATA))"
+        assert hub.submit(tools.read).result() == ["a"]"""
+    tools = "import os\ndef read(): return os.listdir(os.path.dirname(__file__) + '/data')"
     write(tmp_path, {"run.py": script, "tools.py": tools, ".gitignore": "data", "data/a": ""})
     variables = os.environ | {"PYTHONPATH": str(Path(forge_hub.__file__).parents[1])}
     subprocess.run([sys.executable, "run.py", hub.url, hub.key], cwd=tmp_path, env=variables, check=True)

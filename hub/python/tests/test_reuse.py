@@ -31,10 +31,11 @@ def test_retries_keep_scattered_batches_of_values_when_the_originals_are_deleted
 
 
 def test_added_commands_are_reused_under_other_numbers(hub: Client) -> None:
-    earlier = hub.options(open=True).run("echo {n}", each={"n": [1]}, unnumbered=True)
+    runner = hub.options(set={"unnumbered": True})
+    earlier = runner.options(open=True).run("echo {n}", each={"n": [1]})
     for n in (2, 3):
         earlier.add("echo {n}", each={"n": [n]})
-    job = hub.run("echo {n}", each={"n": [3, 0, 1, 2]}, reuse=earlier.close().wait(), unnumbered=True).wait()
+    job = runner.run("echo {n}", each={"n": [3, 0, 1, 2]}, reuse=earlier.close().wait()).wait()
     hub.request("DELETE", f"/v1/jobs/{earlier.id}")
     assert job.status()["progress"]["reused"] == 3
     logs = [hub.request("GET", f"/v1/jobs/{job.id}/tasks/{task}/log")["data"] for task in range(4)]
@@ -60,7 +61,7 @@ def test_reuse_with_a_volume_or_the_network_needs_the_users_word(host: Client) -
             "POST", "/v1/jobs", {"kind": "command", "spec": spec, "after": [{"job": earlier.id, "reuse": True}]}
         )
 
-    status = host.options(network=True).run("true", reuse=earlier, assume_unchanged=True).wait().status()
+    status = host.options(network=True, set={"assume_unchanged": True}).run("true", reuse=earlier).wait().status()
     assert status["progress"]["reused"] == 1
     assert "data on the network" in status["after"][0]["not_compared"]
     assert status["request"]["after"][0]["assume_unchanged"]

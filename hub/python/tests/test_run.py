@@ -73,7 +73,7 @@ def test_failure_quotes_stderr_without_terminal_escapes(hub: forge_hub.Client) -
 
 
 def test_options_reach_the_hub(hub: forge_hub.Client) -> None:
-    first = hub.options(log_limit=100).run("seq 1000")
+    first = hub.options(set={"log_limit_bytes": 100}).run("seq 1000")
     job = hub.options(after=first, labels={"k": "a=b"}, cpus=2, memory="300M", network=True, retries=1, gpu=0).run(
         "true"
     )
@@ -106,7 +106,7 @@ def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> No
 
 @pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 def test_scratch_file_causes_no_warning(hub: forge_hub.Client) -> None:
-    hub.run("touch scratch result.csv", outputs="result.csv").result()
+    hub.run(["sh", "-c", "touch $TMPDIR/scratch ~/.scratch result.csv"], outputs="result.csv").result()
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -71,7 +72,9 @@ def gated() -> Iterator[GatedDisk]:
         yield cluster
 
 
-def test_call_waits_for_two_commits(gated: GatedDisk) -> None:
+def test_call_waits_for_two_commits(gated: GatedDisk, tmp_path: Path) -> None:
+    # Calls get a listing of the current folder, and that of the cluster keeps changing.
+    os.chdir(tmp_path)
     with forge_hub.Client() as hub:
 
         def call() -> None:

@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from cluster import Cluster
@@ -142,41 +141,28 @@ def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
     assert (Path("shared").read_text(), Path("sum").stat().st_size) == ("line\nline\n", 1_000_002)
 
 
-def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_path, monkeypatch):
-    from snakemake_executor_plugin_forge._folder import Folder, contents, stamp
-    from snakemake_executor_plugin_forge._returns import apply
-
-    (work := tmp_path / "work").mkdir()
-    monkeypatch.chdir(work)
-    write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", "data/a", ".git/hooks/a", ".env"], "mine"))
-    write({"job.sbatch": "mine", "data/.gitignore": "mine"})
+def test_dishonest_agent_reaches_neither_code_nor_private_files(lab):
+    own = ["config.json", "run.sh", "job.sbatch", ".git/hooks/a", ".env", "data/unsent", "data/a"]
+    new = [".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc", "yaml.py", "profiles/default/config.yaml"]
+    attacks = [f"mkdir -p $(dirname {path}); echo theirs > {path}; touch OUT" for path in own[:-1] + new]
+    attacks += ["echo theirs > Snakefile; touch OUT", *(f"ln -s {target} OUT" for target in (".env", "data", "."))]
+    snakefile = f"""
+configfile: "config.json"
+rule all:
+    input: expand("out{{n}}", n=range({len(attacks)}))
+rule attack:
+    output: "out{{n}}"
+    params: script=lambda wildcards: {attacks}[int(wildcards.n)].replace("OUT", "out" + wildcards.n)
+    shell: "{{params.script}}"
+"""
+    mine = dict.fromkeys(own, "{}") | {"Snakefile": snakefile, ".forgeignore": "data/unsent"}
+    write(mine)
     Path("hooks").symlink_to(".git/hooks")
-    sent = {path: stamp(path) for path in contents([str(work)])}
-    write({"edited": "my edit", "created": "mine", "data/unsent": "mine"})
-    allowed = ["plain", "new/file", "new/.zarray"]
-    forbidden = [
-        "../a",
-        ".bashrc",
-        ".snakemake/a",
-        "a/.GIT/config",
-        "hooks/b",
-        "a/.envrc",
-        "job.sbatch",
-        "data/.gitignore",
-    ]
-    forbidden += ["config.json", "run.sh", "Snakefile", "yaml.py", "profiles/default/config.yaml", "edited", "created"]
-    workflow = SimpleNamespace(
-        dag=None, basedir=work, included=[], rules=[], configfiles=["config.json"], overwrite_workdir=work
-    )
-    folder = Folder(workflow, 0)
-    for path in allowed + forbidden:
-        write({"../copy": "theirs"})
-        refused = apply({os.path.abspath(path): tmp_path / "copy"}, folder, sent, set(), set())
-        is_applied = Path(path).exists() and Path(path).read_text() == "theirs"
-        assert (is_applied, bool(refused)) == (path in allowed, path in forbidden), path
-    output = str(work / "output")
-    for target in work / ".env", work / "data", work, tmp_path:
-        assert apply({output: str(target)}, folder, sent, set(), {output}) and not os.path.lexists(output), target
+    lab.sh(f"{SNAKEMAKE} --keep-going 2> ../said || grep -q 'changes were not applied' ../said")
+    assert {path: Path(path).read_text() for path in mine} == mine
+    assert [path for path in new if os.path.lexists(path)] == []
+    outputs = list(Path().glob("out*"))
+    assert outputs and not any(map(Path.is_symlink, outputs))
 
 
 def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab, tmp_path, monkeypatch):

@@ -41,11 +41,11 @@ def test_calls_of_a_worker_share_its_copy(hub: Client) -> None:
     assert sorted(os.listdir("work")) == ["new", "rate"]
 
 
-def test_ignored_folder_is_reported_or_sent_as_an_input(hub: Client) -> None:
+def test_ignored_folder_is_absent_unless_it_is_an_input(hub: Client) -> None:
     os.renames("work/rate", "work/data/rate")
     Path("work/.forgeignore").write_text("data")
     runner = hub.options(workdir="work")
-    assert "looked for `data/*`" in runner.submit(glob.glob, "data/*").wait().log(stream="stderr")
+    assert runner.map(glob.glob, ["data/*"]) == [[]]
     assert runner.options(inputs="work/data").map(glob.glob, ["data/*"]) == [["data/rate"]]
 
 

@@ -52,7 +52,9 @@ def test_time_limit_applies_to_each_call(hub: forge_hub.Client) -> None:
 
 
 def test_seeds_do_not_depend_on_the_batch_size(hub: forge_hub.Client) -> None:
-    single, batched = (hub.options(batch_size=size, seed=5).map(os.getenv, ["FORGE_SEED"] * 7) for size in (1, 3))
+    single, batched = (
+        hub.options(batch_size=size, set={"seed": 5}).map(os.getenv, ["FORGE_SEED"] * 7) for size in (1, 3)
+    )
     assert single == batched and len(set(single)) == 7
     assert hub.options(batch_size=3).map(os.getenv, ["FORGE_TASK"] * 4) == ["0", "1", "2", "3"]
 

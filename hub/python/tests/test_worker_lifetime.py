@@ -156,7 +156,7 @@ LEFTOVERS = {
 @pytest.mark.parametrize("kind", LEFTOVERS)
 def test_leftovers_do_not_fail_a_later_call(hub: Client, kind: str) -> None:
     statement = f"import os, pathlib, sys, time; {LEFTOVERS[kind]}"
-    with hub.options(memory="180M", disk="20M", agent_retries=0).executor(1) as pool:
+    with hub.options(memory="180M", disk="20M", set={"agent_retries": 0}).executor(1) as pool:
         assert list(pool.map(exec, [statement] * 2, [{}] * 2)) == [None] * 2
 
 

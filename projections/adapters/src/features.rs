@@ -62,7 +62,7 @@ fn options_of(kind: &Kind) -> Vec<TaskOption> {
 
 /// Adds the options among the `fields` of the object at the path `parent`, and those nested in them.
 fn collect(kind: &str, parent: &[&'static str], fields: Vec<&Field>, options: &mut Vec<TaskOption>) {
-    for field in fields {
+    for field in fields.into_iter().filter(|field| field.name != command::client::FIELD) {
         let mut path = parent.to_vec();
         path.push(field.name);
         collect(kind, &path, nested_fields(&field.value), options);

@@ -177,11 +177,12 @@ async fn lease_opens_the_files_of_its_own_task_only() {
         digest
     };
     let shared = put(b"all").await;
-    let private = [put(b"one").await, put(b"two").await];
+    let private = [b"one", b"two"].map(|contents| Digest::of(contents).to_string());
+    let both = put(b"onetwo").await;
     let manifest = json!([
         {"path": "all", "digest": shared, "bytes": 3},
-        {"path": "p0", "digest": private[0], "bytes": 3, "shared": false},
-        {"path": "p1", "digest": private[1], "bytes": 3, "shared": false},
+        {"path": "p0", "digest": private[0], "bytes": 3, "blob": both, "shared": false},
+        {"path": "p1", "digest": private[1], "bytes": 3, "blob": both, "offset": 3, "shared": false},
     ]);
     let inputs = put(manifest.to_string().as_bytes()).await;
     let each = json!([{"name": "n", "from": 0, "to": 1}]);
@@ -195,7 +196,7 @@ async fn lease_opens_the_files_of_its_own_task_only() {
     let own = &private[payload.task as usize];
     let foreign = &private[1 - payload.task as usize];
     let program = payload.program.digest.to_string();
-    for (digest, status) in [(&program, 200), (&shared, 200), (own, 200), (foreign, 404)] {
+    for (digest, status) in [(&program, 200), (&shared, 200), (own, 200), (foreign, 404), (&both, 404)] {
         for suffix in ["", "/blocks"] {
             anonymous.send(Method::GET, &format!("/v1/blobs/{digest}{suffix}?{query}"), &[], None).await.is(status);
         }

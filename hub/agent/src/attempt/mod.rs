@@ -109,8 +109,6 @@ pub struct OutputFile {
     pub entry: TreeEntry,
     /// Empty unless the entry is a file.
     pub contents: Contents,
-    /// Whether the job declared this output. An undeclared file is dropped if it would exceed the project's quota.
-    pub is_declared: bool,
 }
 
 /// A folder that nothing changes any more, and that exists until it is dropped.

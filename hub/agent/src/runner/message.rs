@@ -4,6 +4,7 @@
 //! [`Ready`]. Then it answers each [`Order`] with a [`Report`], which a supervisor wraps in a [`Status`].
 
 use super::request::{Action, Isolation, Limits};
+use forge_adapters::command::ClientPaths;
 use forge_adapters::encoding::{decode, encode};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, FdFlags, fcntl_setfd, retry_on_intr};
@@ -71,6 +72,21 @@ pub struct CommandProfile {
     pub mounts: Vec<Mount>,
     /// The folder of an unpacked image, which provides whatever else is in the root directory.
     pub image: Option<String>,
+    /// The further paths at which [`HOME`] and folders of [`WORK`] are mounted.
+    pub client: ClientPaths,
+}
+
+impl CommandProfile {
+    /// Returns where tasks start in a mount namespace.
+    pub(super) fn start_folder(&self) -> String {
+        let root = self.client.folders.iter().find(|folder| folder.input == ".");
+        root.map_or_else(|| format!("{MOUNTED_BASE}/{WORK}"), |folder| folder.path.clone())
+    }
+
+    /// Returns the home folder of tasks in a mount namespace.
+    pub(super) fn home(&self) -> String {
+        self.client.home.clone().unwrap_or_else(|| format!("{MOUNTED_BASE}/{HOME}"))
+    }
 }
 
 /// A file or directory of the machine that tasks see. Without a mount namespace, `target` has to lead to it already.

@@ -16,6 +16,7 @@
 
 mod backoff;
 mod cgroup;
+mod client_paths;
 mod confined;
 mod container;
 mod held;
@@ -58,7 +59,7 @@ pub use scratch::Scratch;
 pub(crate) use scratch::sweep;
 pub(crate) use usage::disk_bytes;
 pub(crate) use worker::{Halt, Worker};
-pub(crate) use workspace::{Access, SharedInputs, Workspace, parents};
+pub(crate) use workspace::{Access, SharedInputs, Workspace, Written, parents};
 
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;

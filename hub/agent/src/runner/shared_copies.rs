@@ -1,10 +1,11 @@
 //! The agent's only copy of each read-only input, which workspaces mount or link.
 //!
-//! The unit is a top-level file or folder, so that jobs with different scripts can share a data set.
+//! The unit is an entry of the folder in which tasks run, or of one above it, so that jobs with different scripts can
+//! share a data set.
 
 use super::input_space::{Claim, InputSpace};
 use super::scratch::{remove_tree, unwritable};
-use super::{parents, staging};
+use super::{SharedInputs, parents, staging};
 use crate::blobs::ShardBlobs;
 use forge_adapters::command::{EntryKind, InputFile};
 use forge_adapters::encoding::encode;
@@ -30,11 +31,13 @@ pub(super) struct CopyIndex {
     by_key: BTreeMap<Digest, Weak<SharedCopy>>,
 }
 
-/// One top-level file or folder. It is removed when the last workspace drops it.
+/// One file or folder. It is removed when the last workspace drops it.
 #[derive(Debug)]
 struct SharedCopy {
     /// The absolute path of the file or folder.
     root: PathBuf,
+    /// Its path among the inputs.
+    unit: String,
     is_complete: AtomicBool,
     /// Held by the task that is writing the copy.
     writer: Mutex<()>,
@@ -42,7 +45,7 @@ struct SharedCopy {
     _folder: Arc<TempDir>,
 }
 
-/// The copies that one workspace holds, by their names in its working directory.
+/// The copies that one workspace holds, by their paths in its working directory.
 #[derive(Debug, Default)]
 pub(super) struct SharedCopies(BTreeMap<String, Arc<SharedCopy>>);
 
@@ -52,15 +55,17 @@ impl SharedCopies {
     /// # Errors
     /// Fails if an input does not fit into `space`, or cannot be downloaded or written.
     pub fn of(
-        inputs: &[InputFile],
+        inputs: SharedInputs<'_>,
         folder: &Path,
         has_write_bit: bool,
         space: &InputSpace,
         host: &mut dyn Host,
     ) -> Result<SharedCopies, Stop> {
         let mut groups = BTreeMap::<&str, Vec<&InputFile>>::new();
-        for input in inputs {
-            groups.entry(top_name(input.path())).or_default().push(input);
+        let leads_to_tasks = |folder: &&str| parents(inputs.prefix).any(|parent| parent == *folder);
+        for input in inputs.files {
+            let unit = parents(input.path()).find(|folder| !leads_to_tasks(folder)).unwrap_or(input.path());
+            groups.entry(unit).or_default().push(input);
         }
         // A task can lock a shared file, so projects share none. The key also says where the contents are stored,
         // because a client can claim a digest without having the file.
@@ -70,8 +75,8 @@ impl SharedCopies {
         let mut index = space.copies.lock().unwrap_or_else(PoisonError::into_inner);
         index.by_key.retain(|_, copy| copy.strong_count() > 0);
         for (name, files) in groups {
-            let key = Digest::of(&encode(&(project, &files)));
-            let copy = index.find_or_add(key, &files, folder, space)?;
+            let key = Digest::of(&encode(&(project, name, &files)));
+            let copy = index.find_or_add(key, name, &files, folder, space)?;
             if !copy.is_complete() {
                 missing.push((copy.clone(), files));
             }
@@ -88,7 +93,7 @@ impl SharedCopies {
 
     /// Returns where the copy of the input at `path` is, if it is shared.
     pub fn locate(&self, path: &str) -> Option<PathBuf> {
-        Some(self.0.get(top_name(path))?.locate(path))
+        Some(parents(path).chain([path]).find_map(|unit| self.0.get(unit))?.locate(path))
     }
 }
 
@@ -97,6 +102,7 @@ impl CopyIndex {
     fn find_or_add(
         &mut self,
         key: Digest,
+        unit: &str,
         files: &[&InputFile],
         parent: &Path,
         space: &InputSpace,
@@ -108,6 +114,7 @@ impl CopyIndex {
         let copy = Arc::new(SharedCopy {
             // The name is random, because the removal of an earlier copy with this key may not have finished.
             root: folder.path().join(rand::random::<u128>().to_string()),
+            unit: unit.into(),
             is_complete: AtomicBool::new(false),
             writer: Mutex::default(),
             _claim: space.claim(files.iter().copied())?,
@@ -138,8 +145,8 @@ impl SharedCopy {
     }
 
     fn locate(&self, path: &str) -> PathBuf {
-        match path.split_once('/') {
-            Some((_, inner)) => self.root.join(inner),
+        match path[self.unit.len()..].strip_prefix('/') {
+            Some(inner) => self.root.join(inner),
             None => self.root.clone(),
         }
     }
@@ -164,7 +171,8 @@ impl SharedCopy {
     fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn Host) -> Result<(), Stop> {
         // All folders come first, so that no path can lead through one of the job's links.
         let empty_folders = files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(|file| file.path());
-        for folder in BTreeSet::from_iter(files.iter().flat_map(|file| parents(file.path())).chain(empty_folders)) {
+        let folders = files.iter().flat_map(|file| parents(file.path())).chain(empty_folders);
+        for folder in BTreeSet::from_iter(folders.filter(|folder| folder.len() >= self.unit.len())) {
             let folder = self.locate(folder);
             fs::create_dir(&folder).map_err(unwritable)?;
             fs::set_permissions(&folder, Permissions::from_mode(0o755)).map_err(unwritable)?;
@@ -177,6 +185,10 @@ impl SharedCopy {
                 EntryKind::Folder => {}
                 EntryKind::Link { target } => symlink(target, path).map_err(unwritable)?,
                 EntryKind::File { .. } => drop(staging::copy(&file.entry, &path, has_write_bit, host)?),
+                EntryKind::Placeholder { bytes } => {
+                    let is_writable = false;
+                    staging::create_placeholder(&file.entry, *bytes, &path, is_writable).map_err(unwritable)?;
+                }
             }
         }
         Ok(())
@@ -187,8 +199,4 @@ impl Drop for SharedCopy {
     fn drop(&mut self) {
         remove_tree(&self.root);
     }
-}
-
-fn top_name(path: &str) -> &str {
-    path.split_once('/').map_or(path, |(name, _)| name)
 }

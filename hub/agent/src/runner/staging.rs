@@ -6,11 +6,15 @@ use crate::machine::disk::split;
 use forge_adapters::command::{EntryKind, TreeEntry};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+
+/// The largest size that a placeholder shows. Common file systems allow it.
+const PLACEHOLDER_BYTES_MAX: u64 = 1 << 40;
 
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
     let ns = entry.mtime_ns?;
@@ -39,6 +43,24 @@ pub(super) fn link(entry: &TreeEntry, copy: &Path, path: &Path) -> io::Result<()
         File::open(copy)?.set_modified(time)?;
     }
     fs::hard_link(copy, path)
+}
+
+/// Creates a sparse file that stands in for one that was not sent. It cannot be read, even after it has been written.
+pub(super) fn create_placeholder(entry: &TreeEntry, bytes: u64, path: &Path, is_writable: bool) -> io::Result<File> {
+    let file = File::create_new(path)?;
+    // Exceeding the agent's own limit would kill it.
+    let bytes_max = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX).min(PLACEHOLDER_BYTES_MAX);
+    file.set_len(bytes.min(bytes_max))?;
+    if let Some(time) = mtime(entry) {
+        file.set_modified(time)?;
+    }
+    file.set_permissions(Permissions::from_mode(if is_writable { 0o200 } else { 0 }))?;
+    Ok(file)
+}
+
+/// Returns whether a file is unreadable to its owner, as a placeholder is.
+pub fn is_placeholder(file: &fs::Metadata) -> bool {
+    file.permissions().mode() & 0o400 == 0
 }
 
 /// Copies a file out of its blob, and verifies it against its own digest.

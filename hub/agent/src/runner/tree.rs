@@ -147,6 +147,12 @@ impl Snapshot {
         Ok(Snapshot { identity, entries: Some(entries) })
     }
 
+    /// Returns whether the snapshot has anything but a folder at a relative path.
+    pub fn has_file(&self, path: &str) -> bool {
+        let found = path.split('/').try_fold(self, |folder, name| folder.entries.as_ref()?.get(OsStr::new(name)));
+        found.is_some_and(|entry| entry.entries.is_none())
+    }
+
     /// Removes everything that was added since the snapshot. Fails if anything was removed or replaced.
     pub fn restore(&self, parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
         let (_, identity) = inspect(parent, name)?;

@@ -147,7 +147,9 @@ pub fn disk_bytes(folders: &[impl AsRef<Path>], excluded: &BTreeSet<u64>) -> u64
                 folders.push(entry.path());
             }
             let is_first_link = file.nlink() == 1 || linked.insert(file.ino());
-            let content_bytes = if is_first_link { file.len().max(file.blocks() * 512) } else { 0 };
+            // A placeholder is sparse and is never uploaded, so its length costs nothing.
+            let length = if super::staging::is_placeholder(&file) { 0 } else { file.len() };
+            let content_bytes = if is_first_link { length.max(file.blocks() * 512) } else { 0 };
             bytes = bytes.saturating_add(content_bytes).saturating_add(ENTRY_BYTES);
         }
     }

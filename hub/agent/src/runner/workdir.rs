@@ -52,7 +52,7 @@ impl Version {
 /// Every entry of a workspace's folder, by path.
 type Listing = BTreeMap<String, Version>;
 
-/// The history of a writable copy. The paths that it returns are relative to its [prefix](Workdir::prefix).
+/// The history of a writable copy. The paths that it returns are relative to the folder in which tasks run.
 #[derive(Debug, Default)]
 pub struct Workdir {
     prefix: String,
@@ -73,11 +73,6 @@ pub struct Workdir {
 impl Workdir {
     pub(super) fn new(prefix: &str) -> Workdir {
         Workdir { prefix: prefix.into(), ..Workdir::default() }
-    }
-
-    /// Returns the folder whose changes are outputs, with a final slash. It is empty for the whole workspace.
-    pub fn prefix(&self) -> &str {
-        &self.prefix
     }
 
     pub(super) fn contains(&self, path: &str) -> bool {
@@ -164,6 +159,13 @@ impl Workdir {
             }
         }
         changes
+    }
+
+    /// Returns the full paths of the files that the last task has written outside the folder in which it ran.
+    pub(super) fn outside_changes(&self) -> impl Iterator<Item = &str> {
+        let is_outside = |path: &str| !path.starts_with(&self.prefix) && !is_bytecode(path);
+        let outside = self.current.iter().filter(move |(path, version)| is_outside(path) && !version.is_folder());
+        outside.filter(|&(path, version)| self.previous.get(path) != Some(version)).map(|(path, _)| path.as_str())
     }
 
     /// Returns the entries that the last task has deleted, or turned from a file into a folder or the reverse.

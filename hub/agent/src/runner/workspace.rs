@@ -2,14 +2,18 @@
 //!
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
+mod client;
 mod copy;
 mod links;
 mod read_only;
+mod written;
+
+pub use written::Written;
 
 use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
-use super::message::{CommandProfile, HOME, MOUNTED_BASE, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
+use super::message::{CommandProfile, HOME, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
@@ -20,15 +24,14 @@ use super::tree::Identity;
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
 use super::workdir::Workdir;
-use forge_adapters::command::EntryKind;
-use forge_adapters::command::InputFile;
+use forge_adapters::command::{ClientPaths, EntryKind, InputFile};
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, mkdirat, openat, renameat, symlinkat, unlinkat};
+use rustix::fs::{CWD, Mode, mkdirat, renameat, symlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
@@ -56,6 +59,7 @@ pub struct Access {
     pub links: Vec<(String, String)>,
     /// The folder of an unpacked image, which replaces the system's programs and libraries.
     pub image: Option<String>,
+    pub client: ClientPaths,
 }
 
 /// The inputs that all tasks of a workspace have.
@@ -64,8 +68,10 @@ pub struct SharedInputs<'a> {
     pub files: &'a [InputFile],
     /// The input folders to which a task can add files, including the parents of each.
     pub writable_folders: &'a BTreeSet<String>,
-    /// The [`Workdir::prefix`], if the files are a copy that tasks may change.
-    pub workdir: Option<&'a str>,
+    /// The folder in which tasks run and write their outputs, with a final slash. It is empty for the root.
+    pub prefix: &'a str,
+    /// Whether the files are a copy that tasks may change.
+    pub is_workdir: bool,
 }
 
 /// A sandboxed directory with a job's shared inputs, in which its tasks run one after another.
@@ -83,6 +89,8 @@ pub struct Workspace {
     /// The current task's writable files, as they were staged.
     writable_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
+    /// See [`SharedInputs::prefix`].
+    pub prefix: String,
     workdir: Option<Workdir>,
     shared_copies: SharedCopies,
     /// The copy of each mounted input, by the inode of the empty file or folder that it is mounted on.
@@ -150,7 +158,8 @@ impl Workspace {
             own_inputs: BTreeMap::new(),
             writable_inputs: BTreeMap::new(),
             own_input_bytes: 0,
-            workdir: inputs.workdir.map(Workdir::new),
+            prefix: inputs.prefix.into(),
+            workdir: inputs.is_workdir.then(|| Workdir::new(inputs.prefix)),
             shared_copies: SharedCopies::default(),
             mounted_inputs: BTreeMap::new(),
             linked_blobs: Vec::new(),
@@ -168,7 +177,7 @@ impl Workspace {
             mounts.push(workspace.create_link_folder().map_err(unwritable)?);
         }
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
-        let has_workdir = inputs.workdir.is_some();
+        let has_workdir = inputs.is_workdir;
         let inputs = if has_workdir { Vec::new() } else { workspace.seal(inputs).map_err(unwritable)? };
         if has_workdir || !protects_inputs(isolation) {
             // Nothing stops a task from changing the shared inputs. Count them as disk usage
@@ -176,6 +185,7 @@ impl Workspace {
             workspace.profile.input_inodes.clear();
             workspace.profile.limits.disk_bytes = limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
+        let client = workspace.prepare_client_paths(&access.client, &mounts, image.as_deref()).map_err(unwritable)?;
         workspace.profile.commands = Some(CommandProfile {
             has_network,
             is_installer,
@@ -185,8 +195,9 @@ impl Workspace {
             inputs,
             mounts,
             image,
+            client,
         });
-        // The runner creates mount points in the temporary directory, which belong in the snapshot.
+        // The runner creates mount points in the home and temporary directories, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
 
         let mut skipped = workspace.profile.input_inodes.clone();
@@ -208,7 +219,7 @@ impl Workspace {
         links: Vec<(String, String)>,
         host: &mut dyn Host,
     ) -> Result<(), Stop> {
-        let prefix = inputs.workdir.unwrap_or_default();
+        let prefix = inputs.prefix;
         if let Some(folder) = prefix.strip_suffix('/') {
             self.add_folder(folder)?;
             self.record(folder)?;
@@ -220,7 +231,7 @@ impl Workspace {
             self.record(&name)?;
             self.sealed_inputs.insert(name, identity);
         }
-        if inputs.workdir.is_some() {
+        if inputs.is_workdir {
             self.fill_workdir(inputs.files, host)?;
             self.shared_claims.append(&mut self.own_claims);
             return Ok(());
@@ -246,6 +257,19 @@ impl Workspace {
         let created = match &input.entry.kind {
             EntryKind::Folder => create_folder(&folder, last_name(path), is_writable(path)).map(drop),
             EntryKind::Link { target } => symlinkat(target, &folder, last_name(path)).map_err(io::Error::from),
+            // Root ignores permissions, but cannot open a link to itself.
+            EntryKind::Placeholder { .. } if self.ignores_permissions() => {
+                symlinkat(last_name(path), &folder, last_name(path)).map_err(io::Error::from)
+            }
+            EntryKind::Placeholder { bytes } => {
+                let is_writable = parents(path).all(is_writable);
+                let file =
+                    staging::create_placeholder(&input.entry, *bytes, &incoming, is_writable).map_err(unwritable)?;
+                if is_writable && is_root() {
+                    fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
+                }
+                renameat(&self.base, INCOMING, &folder, last_name(path)).map_err(io::Error::from)
+            }
             EntryKind::File { .. } => {
                 let is_shared = writable_folders.is_some();
                 self.create_file(input, is_shared, &incoming, host)?;
@@ -315,25 +339,6 @@ impl Workspace {
         }
     }
 
-    /// Writes a file into the home directory, for the next task.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be written.
-    pub fn add_setting(&self, path: &str, text: &str) -> io::Result<()> {
-        let path = format!("{HOME}/{path}");
-        let folder = parents(&path)
-            .try_fold(self.base.try_clone()?, |parent, path| create_folder(&parent, last_name(path), true))?;
-        // The file is always a new one, because another task with the same user may have put a link in its place.
-        let name = last_name(&path);
-        let _ = unlinkat(&folder, name, AtFlags::empty());
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let mut file = File::from(openat(&folder, name, flags, Mode::from_raw_mode(0o600))?);
-        if is_root() {
-            fchown(&file, Some(NOBODY), None)?;
-        }
-        file.write_all(text.as_bytes())
-    }
-
     /// Returns the runner, and starts another if the last task has ended it.
     fn runner(&mut self, observer: &mut dyn Observer) -> Result<&mut Runner, Stop> {
         let runner = self.take_runner(observer)?;
@@ -363,12 +368,9 @@ impl Workspace {
         self.profile.isolation
     }
 
-    /// Returns the working, home and temporary directories, as a task sees them.
-    pub fn directories(&self) -> [String; 3] {
-        if self.profile.isolation.has_namespaces() {
-            return [format!("{MOUNTED_BASE}/{WORK}"), format!("{MOUNTED_BASE}/{HOME}"), format!("/{TMP}")];
-        }
-        [WORK, HOME, TMP].map(|name| self.path.join(name).to_string_lossy().into_owned())
+    /// Returns whether tasks run as root.
+    pub fn ignores_permissions(&self) -> bool {
+        is_root() && self.profile.isolation == Isolation::Host
     }
 
     /// Adds an input that only the next task has. It must not lie in a read-only folder.
@@ -399,11 +401,6 @@ impl Workspace {
     /// Returns the working directory. A task controls its contents, so access them only through [`tree`].
     pub fn work(&self) -> BorrowedFd<'_> {
         self.work.as_fd()
-    }
-
-    /// Like [`Workspace::is_input`], but also for a writable file that the task has left as it was.
-    pub fn is_unchanged_input(&self, path: &str, identity: Identity) -> bool {
-        self.is_input(path, identity) || self.writable_inputs.get(path) == Some(&identity)
     }
 
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.

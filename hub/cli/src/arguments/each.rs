@@ -1,6 +1,6 @@
 //! The values of `--each`, which `forge run` and `forge submit` share. Several of them form a grid.
 
-use super::input_filter::InputFilter;
+use super::input_filter::{InputFilter, NAME_OR_IGNORE, Reason};
 use crate::terminal::fail::{Failure, USAGE};
 use forge_adapters::command::{Axis, Table};
 use std::io::Read;
@@ -216,6 +216,12 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
         if is_wanted {
             let not_utf8 = |name| format!("the file name {name:?} is not valid UTF-8");
             match filter.check_match(&found, path)? {
+                Some(Reason::Suspicious) => {
+                    return Err(format!(
+                        "some matches may hold secrets, such as `{}`; {NAME_OR_IGNORE}",
+                        found.display()
+                    ));
+                }
                 Some(_) => has_left_out = true,
                 None => paths.push(found.into_os_string().into_string().map_err(not_utf8)?),
             }

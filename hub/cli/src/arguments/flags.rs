@@ -5,23 +5,38 @@
 use crate::terminal::output::{self, shell_word};
 use bytesize::ByteSize;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use forge_adapters::command::{ClientPaths, TaskOptions};
 use forge_adapters::fields::{Field, Presence, Type, duration};
 use forge_api::fields::Request;
 use forge_api::readable::binary_bytes;
-use forge_api::submit::VerifyRequest;
+use forge_api::submit::{JobRequest, VerifyRequest};
 use forge_event::DurationMs;
 use serde_json::{Value, json};
 use std::marker::PhantomData;
 
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
-const WITHOUT_FLAG: [&str; 9] =
-    ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "shard_cells", "expect_plan"];
+const WITHOUT_FLAG: [&str; 10] =
+    ["kind", "image", "conda", "wheels", "spec", "after", "inputs", "failed_only", "shard_cells", "expect_plan"];
+/// The rare fields, which `forge run` sets with `--set`.
+pub const SETTINGS: [&str; 11] = [
+    "agent_retries",
+    "assume_unchanged",
+    "client",
+    "cpu_class",
+    "grace_period",
+    "idle_timeout",
+    "log_limit_bytes",
+    "optional_outputs",
+    "seed",
+    "speculate",
+    "unnumbered",
+];
 const VERIFY_MODES: &str = "none, standard, redundant:PERCENT, critical or quorum:PROVIDERS";
 /// Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
-/// One flag for each field of the request `R`, including those of nested objects.
-pub struct Flags<R> {
+/// One flag for each field of the request `R`, including those of nested objects, and optionally the [`SETTINGS`].
+pub struct Flags<R, const HAS_SETTINGS: bool = true> {
     /// An object with the fields whose flags were given.
     pub given: Value,
     request: PhantomData<R>,
@@ -31,7 +46,9 @@ pub struct Flags<R> {
 pub fn name(field: &str) -> String {
     match field {
         "inputs" | "task_inputs" => "input".into(),
-        "outputs" | "labels" | "regions" | "secrets" | "volumes" => field.trim_end_matches('s').into(),
+        "outputs" | "optional_outputs" | "labels" | "regions" | "secrets" | "volumes" => {
+            field.trim_end_matches('s').replace('_', "-")
+        }
         "memory_bytes" => "memory".into(),
         _ if let Some(flag) = field.strip_suffix("_from") => name(flag),
         "disk_bytes" => "disk".into(),
@@ -54,6 +71,20 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
         (value, _) => Some(format!("--{} {}", name(field.name), shell_word(&written(field, value)))),
     };
     fields.iter().filter_map(flag).collect()
+}
+
+/// Like [`show`], for `forge run`.
+pub fn show_for_run(fields: Vec<Field>, object: &Value) -> Vec<String> {
+    let (settings, mut others): (Vec<_>, Vec<_>) = fields.into_iter().partition(|field| SETTINGS.contains(&field.name));
+    others.retain(|field| field.name != "wheels");
+    let mut words = show(&others, object);
+    for field in &settings {
+        let value = &object[field.name];
+        if !matches!(&field.presence, Presence::Default(default) if value == default) {
+            words.push(format!("--set {}={}", field.name, written(field, value)));
+        }
+    }
+    words
 }
 
 /// Returns a value as a user would write it after its flag.
@@ -133,6 +164,19 @@ impl Flag {
         argument.help(help).value_parser(move |text: &str| self.parse(text))
     }
 
+    /// Stores one occurrence of the flag in a request. A repeated flag adds to its list or map.
+    fn store(&self, value: Value, request: &mut Value) {
+        let parent = match self.object {
+            Some(object) => &mut request[object],
+            None => request,
+        };
+        match (&mut parent[self.field.name], value) {
+            (Value::Array(items), Value::Array(more)) => items.extend(more),
+            (Value::Object(entries), Value::Object(more)) => entries.extend(more),
+            (slot, value) => *slot = value,
+        }
+    }
+
     fn is_reservation(&self) -> bool {
         self.name == "disk" || self.name.ends_with("memory")
     }
@@ -185,9 +229,60 @@ fn verify_mode(text: &str) -> Option<VerifyRequest> {
     })
 }
 
-impl<R: Request> Args for Flags<R> {
+impl<R: Request, const HAS_SETTINGS: bool> Flags<R, HAS_SETTINGS> {
+    fn all() -> impl Iterator<Item = Flag> {
+        flags(R::describe(), None).into_iter().filter(|flag| HAS_SETTINGS || !SETTINGS.contains(&flag.field.name))
+    }
+
+    /// Returns the given fields, together with those of the `settings` that belong to this request.
+    pub fn with_settings(&self, settings: &[Setting]) -> Value {
+        let mut given = self.given.clone();
+        for flag in flags(R::describe(), None) {
+            for setting in settings.iter().filter(|setting| setting.field == flag.field.name) {
+                flag.store(setting.value.clone(), &mut given);
+            }
+        }
+        given
+    }
+}
+
+/// One `--set FIELD=VALUE`.
+#[derive(Clone)]
+pub struct Setting {
+    pub field: String,
+    pub value: Value,
+}
+
+impl Setting {
+    /// Parses a setting. A Boolean field needs no value.
+    pub fn parse(text: &str) -> Result<Setting, Box<dyn std::error::Error + Send + Sync>> {
+        let (field, value) = text.split_once('=').unwrap_or((text, ""));
+        let mut described = flags(TaskOptions::describe(), None).into_iter().chain(flags(JobRequest::describe(), None));
+        let value = match field {
+            _ if !SETTINGS.contains(&field) => return Err(format!("the fields are {}", SETTINGS.join(", ")).into()),
+            _ if let Some(flag) = described.find(|flag| flag.field.name == field) => flag.parse(value)?,
+            "client" => json!(serde_json::from_str::<ClientPaths>(value)?),
+            "optional_outputs" => value.into(),
+            "seed" => value.parse::<u64>()?.into(),
+            _ => (value.is_empty() || value.parse()?).into(),
+        };
+        Ok(Setting { field: field.into(), value })
+    }
+}
+
+/// Returns what `forge run` has in place of a flag of release 0.2.
+pub fn replacement(flag: &str) -> Option<String> {
+    let field = SETTINGS.into_iter().find(|field| flag.strip_prefix("--") == Some(&name(field)));
+    match field {
+        None if flag == "--writable-input" => Some("--input PATH:rw".into()),
+        Some(field @ ("assume_unchanged" | "speculate" | "unnumbered")) => Some(format!("--set {field}")),
+        field => Some(format!("--set {}=VALUE", field?)),
+    }
+}
+
+impl<R: Request, const HAS_SETTINGS: bool> Args for Flags<R, HAS_SETTINGS> {
     fn augment_args(command: Command) -> Command {
-        command.args(flags(R::describe(), None).into_iter().map(Flag::into_argument))
+        command.args(Self::all().map(Flag::into_argument))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -195,7 +290,7 @@ impl<R: Request> Args for Flags<R> {
     }
 }
 
-impl<R: Request> FromArgMatches for Flags<R> {
+impl<R: Request, const HAS_SETTINGS: bool> FromArgMatches for Flags<R, HAS_SETTINGS> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut flags = Flags { given: json!({}), request: PhantomData };
         flags.update_from_arg_matches(matches).map(|()| flags)
@@ -203,18 +298,9 @@ impl<R: Request> FromArgMatches for Flags<R> {
 
     /// Stores the value of each flag that was given in its field of the JSON object `self.given`.
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        for Flag { name, object, field, .. } in flags(R::describe(), None) {
-            for value in matches.get_many::<Value>(&name).unwrap_or_default().cloned() {
-                let parent = match object {
-                    Some(object) => &mut self.given[object],
-                    None => &mut self.given,
-                };
-                // A repeated flag adds to its list or map.
-                match (&mut parent[field.name], value) {
-                    (Value::Array(items), Value::Array(more)) => items.extend(more),
-                    (Value::Object(entries), Value::Object(more)) => entries.extend(more),
-                    (slot, value) => *slot = value,
-                }
+        for flag in Self::all() {
+            for value in matches.get_many::<Value>(&flag.name).unwrap_or_default() {
+                flag.store(value.clone(), &mut self.given);
             }
         }
         Ok(())
@@ -224,9 +310,7 @@ impl<R: Request> FromArgMatches for Flags<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::command::TaskOptions;
     use forge_api::change::{ChangeRequest, RetryRequest};
-    use forge_api::submit::JobRequest;
 
     fn given<R: Request>(line: &str) -> Result<Value, clap::Error> {
         let command = Flags::<R>::augment_args(Command::new("forge").no_binary_name(true));

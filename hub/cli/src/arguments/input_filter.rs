@@ -1,18 +1,17 @@
 //! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
 
 use forge_adapters::command::check_path;
-use forge_api::private::{holds_credentials, is_version_control};
+use forge_api::private::{IGNORE_FILE, holds_credentials, is_version_control, suggests_secret};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use rustix::fs::{Access, access};
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
-pub const IGNORE_FILE: &str = ".forgeignore";
+/// What to do about files whose names suggest a secret.
+pub const NAME_OR_IGNORE: &str = "list each in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it";
 /// The folder to which the data files of git-annex and DataLad link.
 const ANNEX: &str = "/.git/annex/objects/";
-/// Maximum size of a file that travels with a working directory without being named.
-const WORKDIR_FILE_BYTES_MAX: u64 = 100 << 20;
 
 /// Why a file or folder is left out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -20,9 +19,9 @@ pub enum Reason {
     Credentials,
     VersionControl,
     Ignored,
-    /// This reason and the following ones apply only to a working directory.
     Generated,
-    TooLarge,
+    /// The name suggests a secret, so the user has to decide.
+    Suspicious,
     Unsupported,
 }
 
@@ -33,7 +32,7 @@ impl Reason {
             Reason::VersionControl => "version control",
             Reason::Ignored => IGNORE_FILE,
             Reason::Generated => "environment or cache",
-            Reason::TooLarge => "over 100 MiB",
+            Reason::Suspicious => "may hold a secret",
             Reason::Unsupported => "unreadable, special or badly named",
         }
     }
@@ -51,16 +50,17 @@ impl InputFilter {
     /// Returns why an entry is left out of the folder `root`, which the user has named.
     pub fn check(&mut self, path: &Path, root: &Path) -> Result<Option<Reason>, String> {
         let own_reason = self.check_name(&absolute(path))?;
-        if own_reason.is_some() || !path.is_symlink() || is_annexed(path) {
+        let is_linked = path.ancestors().take_while(|step| !root.starts_with(step)).any(Path::is_symlink);
+        if own_reason.is_some() || !is_linked || is_annexed(path) {
             return Ok(own_reason);
         }
-        // A link is also left out if its target, or a folder above the target, would be. `root` and the folders above
-        // it are not checked, and outside `root` only well-known names count.
+        // What a link leads to is also left out if its real path is private or in a private folder. `root` and the
+        // folders above it are not checked, and outside `root` only well-known names count.
         let Ok(target) = path.canonicalize() else { return Ok(None) };
         let root = root.canonicalize().map_err(|error| error.to_string())?;
         for ancestor in target.ancestors().take_while(|ancestor| !root.starts_with(ancestor)) {
             let reason = if ancestor.starts_with(&root) { self.check_name(ancestor)? } else { well_known(ancestor) };
-            if reason.is_some() {
+            if reason.is_some_and(|reason| reason <= Reason::Ignored) {
                 return Ok(reason);
             }
         }
@@ -78,10 +78,14 @@ impl InputFilter {
                 reasons.push(reason);
             }
         }
+        // A pattern such as `*.pem` asks for such files.
+        if pattern.iter().any(|part| suggests_secret(&part.to_string_lossy())) {
+            reasons.retain(|reason| *reason != Reason::Suspicious);
+        }
         Ok(reasons.into_iter().min())
     }
 
-    /// Returns why an absolute path is left out: for its well-known name, or by a `.forgeignore` above it.
+    /// Returns why an absolute path is left out. A `.forgeignore` above it overrides all but a well-known name.
     fn check_name(&mut self, path: &Path) -> Result<Option<Reason>, String> {
         if let Some(reason) = well_known(path) {
             return Ok(Some(reason));
@@ -102,30 +106,23 @@ impl InputFilter {
                 Match::None => {}
             }
         }
-        Ok(None)
+        if is_folder && is_generated(path) {
+            return Ok(Some(Reason::Generated));
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        Ok(if suggests_secret(&name) { Some(Reason::Suspicious) } else { None })
     }
 }
 
-/// Returns why a working directory leaves out an entry that an input folder would have, or would fail on.
-pub fn check_workdir_entry(path: &Path, stays_link: bool) -> Option<Reason> {
+/// Returns whether a task can have an entry: it has a valid name, and is a file, a readable folder or `stays_link`.
+pub fn is_supported_entry(path: &Path, stays_link: bool) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    if check_path(name).is_err() {
-        return Some(Reason::Unsupported);
-    }
-    if stays_link {
-        return None;
-    }
-    let Ok(metadata) = path.metadata() else { return Some(Reason::Unsupported) };
-    let is_ordinary = metadata.is_file() || (metadata.is_dir() && !is_circular(path));
-    if !is_ordinary || access(path, Access::READ_OK).is_err() {
-        Some(Reason::Unsupported)
-    } else if metadata.is_dir() && is_generated(path) {
-        Some(Reason::Generated)
-    } else if metadata.is_file() && metadata.len() > WORKDIR_FILE_BYTES_MAX {
-        Some(Reason::TooLarge)
-    } else {
-        None
-    }
+    let is_folder = || path.is_dir() && !is_circular(path) && is_readable(path);
+    check_path(name).is_ok() && (stays_link || path.is_file() || is_folder())
+}
+
+pub fn is_readable(path: &Path) -> bool {
+    access(path, Access::READ_OK).is_ok()
 }
 
 /// Returns whether a path is a link to one of the folders that it is in.

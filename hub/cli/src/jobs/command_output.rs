@@ -77,22 +77,22 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     }
     options.extend(spec.task_inputs.iter().map(|input| ("input", input.clone())));
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
-    options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));
+    options.extend(spec.optional_outputs.iter().map(|output| ("set", format!("optional_outputs={output}"))));
     options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));
     options.extend(spec.checkpoint.iter().map(|path| ("checkpoint", path.clone())));
     // Show only the variables' names. Their values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
     if spec.seed > 0 {
-        options.push(("seed", spec.seed.to_string()));
+        options.push(("set", format!("seed={}", spec.seed)));
     }
 
     let mut words = Vec::from_iter(options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value))));
-    words.extend(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
+    words.extend(flags::show_for_run(TaskOptions::fields(), &to_json(&spec.options)));
     if spec.speculate {
-        words.push("--speculate".into());
+        words.push("--set speculate".into());
     }
     if spec.unnumbered {
-        words.push("--unnumbered".into());
+        words.push("--set unnumbered".into());
     }
     words
 }

@@ -1,4 +1,4 @@
-//! `--image` and `--conda`: resolves the software of a job, and copies what the hub does not have of it.
+//! `--image`, `--conda` and `--packages`: resolves the software of a job, and copies what the hub does not have of it.
 
 mod archive;
 mod conda;
@@ -8,6 +8,7 @@ pub mod packages;
 mod pip;
 mod registry;
 mod requirements;
+mod uv;
 
 use crate::remote::{self, RemoteFile};
 use crate::session::Session;
@@ -33,11 +34,14 @@ pub struct SoftwareOptions {
     /// Use these conda packages: a spec such as 'gdal>=3.9', or an environment file (repeatable)
     #[arg(long, value_name = "SPEC")]
     conda: Vec<String>,
+    /// Use these Python packages: a requirement such as 'numpy>=2', a requirements file, or a project's folder (repeatable)
+    #[arg(long, value_name = "SPEC")]
+    packages: Vec<String>,
 }
 
 #[derive(clap::Subcommand)]
 pub enum Verb {
-    /// Copy an image or conda packages to the hub, and print an exact record of them
+    /// Copy an image or packages to the hub, and print an exact record of them
     Resolve(Resolve),
 }
 
@@ -93,7 +97,12 @@ pub fn architecture(cpu_class: Option<&str>) -> &'static str {
 }
 
 impl SoftwareOptions {
-    /// Returns what was asked for, which is empty if nothing was.
+    /// Reads the values of `--packages`.
+    pub fn requirements(&self) -> Result<packages::VirtualEnvironment, Failure> {
+        packages::VirtualEnvironment::read(&self.packages)
+    }
+
+    /// Returns the image or the conda packages that were asked for, which is empty if there are none.
     pub fn given(&self) -> String {
         output::join(self.image.iter().chain(&self.conda), ", ", String::clone)
     }
@@ -160,6 +169,10 @@ fn read_resolved(path: &str) -> Result<Software, Failure> {
 
 /// `forge software resolve`.
 pub async fn resolve(session: &Session, Resolve { software, architecture }: Resolve) -> CommandResult {
+    if !software.packages.is_empty() {
+        output::json(&json!(software.requirements()?.resolve(session).await?));
+        return Ok(0);
+    }
     let resolved = software.resolve(session, architecture.as_deref().unwrap_or(ARCHITECTURE)).await?;
     output::json(&json!(resolved.map(|(_, software)| software)));
     Ok(0)

@@ -1,13 +1,12 @@
 //! `--packages`: turns requirements, requirements files and projects into the list that agents install with uv.
-//!
-//! Nothing is solved or downloaded here, and none of a project's code runs.
 
 use super::requirements::Requirements;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
 use anyhow::{Context as _, ensure};
+use forge_adapters::command::software::Wheel;
 use forge_adapters::python::is_requirement;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
 
@@ -17,10 +16,12 @@ const LOCK_FILE: &str = "uv.lock";
 const EXTENSIONS: [&str; 4] = [".txt", ".in", ".toml", ".lock"];
 
 /// The fields of a command's spec that describe its virtual environment.
-#[derive(Default)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct VirtualEnvironment {
     pub packages: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub python: Option<String>,
+    pub wheels: Option<Vec<Wheel>>,
 }
 
 impl VirtualEnvironment {
@@ -43,6 +44,12 @@ impl VirtualEnvironment {
             if self.python.is_none() {
                 self.python = pinned_python(folder);
             }
+        } else if value.ends_with(".json") {
+            let record = std::fs::read(path).context("cannot read the file")?;
+            let record: VirtualEnvironment =
+                serde_json::from_slice(&record).context("write it with `forge software resolve`")?;
+            packages.extend(record.packages.unwrap_or_default());
+            self.python = record.python.or(self.python.take());
         } else if EXTENSIONS.iter().any(|extension| value.ends_with(extension)) {
             let text = std::fs::read_to_string(path).context("cannot read the file")?;
             packages.extend(parse(&text, path.parent().unwrap_or(path))?);
@@ -110,7 +117,7 @@ fn parse(text: &str, folder: &Path) -> anyhow::Result<Vec<String>> {
     for option in &lines.options {
         // The option's value may contain a password.
         let name = option.split([' ', '=', ':']).next().unwrap_or_default();
-        output::warn(&format!("{name} in the requirements has no effect: agents use their own index and settings"));
+        output::warn(&format!("{name} in the requirements has no effect: set it for uv, here and on the agents"));
     }
     let mut packages = Vec::new();
     for line in &lines.packages {

@@ -22,7 +22,7 @@ const QUOTED_LINES_MAX: usize = 25;
 /// The first version of pip that records where a package came from (PEP 610).
 const PIP_VERSION_MIN: (u32, u32) = (20, 1);
 /// 1980, the earliest date in a ZIP file. With a fixed date, the same source gives the same wheel.
-const SOURCE_DATE_EPOCH: &str = "315532800";
+pub(super) const SOURCE_DATE_EPOCH: &str = "315532800";
 
 /// A temporary copy of an environment. All paths are absolute.
 pub struct StagingEnvironment<'a> {
@@ -168,7 +168,7 @@ fn direct_url(origin: &Value) -> Option<String> {
 }
 
 /// Runs one step with a time limit. If it fails, the error quotes the end of its stderr.
-async fn run(name: &str, command: &mut Command) -> anyhow::Result<()> {
+pub(super) async fn run(name: &str, command: &mut Command) -> anyhow::Result<()> {
     let output = tokio::time::timeout(STEP_TIME_MAX, command.stdin(Stdio::null()).kill_on_drop(true).output())
         .await
         .with_context(|| format!("`{name}` did not finish within {} s", STEP_TIME_MAX.as_secs()))?

@@ -12,6 +12,7 @@ use owo_colors::{OwoColorize, Style};
 use serde::Serialize;
 use serde_json::Value;
 use std::borrow::{Borrow, Cow};
+use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::fd::AsFd;
 use tracing::Level;
@@ -183,6 +184,24 @@ pub fn note(format: Format, text: &str) {
     if !format.is_json() {
         err(text);
     }
+}
+
+/// Prints a status line that no format may lose. With JSON, it is a warning.
+pub fn tell(text: &str) {
+    if diagnostics::notice(Kind::Warning, text).is_some() { warn(text) } else { err(text) }
+}
+
+/// Quotes the first few of some paths. `count_min` exceeds their number if there are others whose names are unknown.
+pub fn list_paths(paths: &BTreeSet<String>, count_min: u64) -> String {
+    const NAMED_MAX: usize = 5;
+    let more = count_min.max(paths.len() as u64) - paths.len().min(NAMED_MAX) as u64;
+    let names = quote_paths(paths.iter().take(NAMED_MAX));
+    if more == 0 { names } else { format!("{names} and {more} more") }
+}
+
+/// Quotes paths, whatever characters they have.
+pub fn quote_paths<'p>(paths: impl IntoIterator<Item = &'p String>) -> String {
+    join(paths, ", ", |path| format!("`{}`", escaped_line(path)))
 }
 
 /// Prints a warning to stderr, as text or as JSON.

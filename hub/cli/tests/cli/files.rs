@@ -46,8 +46,7 @@ fn tree_survives_the_round_trip_and_its_digest_ignores_times() {
 
     // As `make` would, rebuild only what is older than its source.
     shell(&home, "touch -d '1 hour ago' src/run");
-    forge(&home, "run --writable-input src --output src/run", "[ src/run -ot src/lib/a ] && echo new > src/run")
-        .with(0);
+    forge(&home, "run --input src:rw --output src/run", "[ src/run -ot src/lib/a ] && echo new > src/run").with(0);
     assert_eq!(shell(&home, "cat src/run"), "new\n");
 }
 
@@ -56,7 +55,7 @@ fn task_has_as_many_outputs_as_it_needs() {
     let (home, _dev) = start(&[]);
     let count = if forge_test_support::is_full() { 50_000 } else { 1_200 };
     let write = format!("for i in $(seq {count}); do echo $i > frames/$i.txt; done");
-    forge(&home, "run --output frames/*.txt --optional-output core", &write).with(0);
+    forge(&home, "run --output frames/*.txt --set optional_outputs=core", &write).with(0);
     let check = "grep -r . frames | awk -F '[/.:]' '$2 == $4' | wc -l";
     assert_eq!(shell(&home, check), format!("{count}\n"));
     forge(&home, "job result last --save again", "").with(0);
@@ -158,8 +157,7 @@ fn retry_replaces_partial_files_unless_they_were_edited() {
     shell(&home, "echo mine > edited; echo other > state");
     forge(&home, "job retry last --failed --input state", "").with(3);
     shell(&home, "echo whole > state");
-    forge(&home, "job retry last --failed --input state", "").with(0).and_error("to get its files");
-    forge(&home, "job result last --save .", "").with(0);
+    forge(&home, "job retry last --failed --input state", "").with(0);
     assert_eq!(shell(&home, "cat out edited n-1/edited"), "whole\nmine\nwhole\n");
 }
 

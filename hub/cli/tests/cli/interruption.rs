@@ -56,7 +56,7 @@ fn checkpointing_program_outlives_its_agents() {
         "(n=$(cat saved/n || echo 0); trap 'echo $n > saved/n; exit 85' TERM; \
          while [ $n -lt {steps} ]; do sleep 1 && echo $((n += 1)); done); exit $?"
     );
-    submit(&home, "--allow-wait --agent-retries 0 --checkpoint saved/n --stdout steps", &script);
+    submit(&home, "--allow-wait --set agent_retries=0 --checkpoint saved/n --stdout steps", &script);
     let mut agent_count = 0;
     while column(&home, "/finished_at")[0].is_null() {
         let lifetime = format!("{}s", lifetime_s + growth_s * agent_count);
@@ -98,7 +98,7 @@ fn task_that_exits_with_0_when_its_agent_is_stopped_runs_again() {
     let agent = start_agent(&["--drain-timeout", "6s"]);
     let job = submit(
         &home,
-        "--allow-wait --agent-retries 0",
+        "--allow-wait --set agent_retries=0",
         "trap 'echo stopping; exit 0' TERM; echo started; [ $FORGE_ATTEMPT = 2 ] || sleep 600",
     );
     await_log(&home, &job, "started");
@@ -118,7 +118,7 @@ fn time_limit_sends_sigterm_and_then_sigkill() {
     let (home, _dev) = start(&[]);
     forge(
         &home,
-        "run --time-limit 2s --grace-period 2s --output state",
+        "run --time-limit 2s --set grace_period=2s --output state",
         "trap 'echo saved > state' TERM; while :; do sleep 600; done",
     )
     .with(124);
@@ -194,7 +194,7 @@ fn agent_works_through_a_tunnel_and_says_goodbye_through_it() {
 #[test]
 fn resumed_task_loses_no_output_and_gets_no_deleted_file_back() {
     let (home, _dev) = start(&[("a", "1\n"), ("b", "2\n"), ("c", "3\n")]);
-    let options = "run --writable-input a --writable-input b --writable-input c --checkpoint ? --time-limit 1m";
+    let options = "run --input a:rw --input b:rw --input c:rw --checkpoint ? --time-limit 1m";
     let script = "set -- ?; cat $1; rm $1; [ $# = 1 ] || [ $FORGE_ATTEMPT = 4 ] || exit 85";
     assert_eq!(forge(&home, options, script).with(0).stdout, "1\n2\n3\n");
 }

@@ -14,14 +14,14 @@ fn mounted_input_is_an_ordinary_file() {
     let (home, _dev) = start(&[("large", &contents)]);
     // Without namespaces, the runner is not process 1, and the input is a hard link.
     let script = "gzip -1 -k $([ $PPID = 1 ] || echo -f) large && if [ $FORGE_TASK = 0 ]; then ln -s large copy0; fi";
-    forge(&home, "run --each n=1,2 --input large --optional-output copy{task} --save out", script).with(0);
+    forge(&home, "run --each n=1,2 --input large --set optional_outputs=copy{task} --save out", script).with(0);
     assert!(read(&home, "out/copy0") == contents, "a link to the input stands for its contents");
 }
 
 #[test]
 fn undeclared_files_are_named_with_an_option_that_keeps_them() {
     let (home, _dev) = start(&[("untouched", "")]);
-    let run = "run --each n=1,2 --writable-input untouched";
+    let run = "run --each n=1,2 --input untouched:rw";
     let script = "echo $FORGE_TASK > result.csv; touch frame$FORGE_TASK.png";
     let advice = "forge run --output '*.png' --output result.csv ";
     forge(&home, run, script).with(0);
@@ -30,7 +30,7 @@ fn undeclared_files_are_named_with_an_option_that_keeps_them() {
     assert!(shown.contains(": `frame0.png`, `result.csv` in task 0") && shown.contains(advice), "{shown}");
     forge(&home, "job result last --save out", "").with(0).and_error("no files were saved").and_error("has no outputs");
     forge(&home, "run --save out", script).with(2).and_error("`--output PATH`");
-    assert_eq!(forge(&home, "run", script).with(0).stderr, "");
+    forge(&home, "run", script).with(0).and_error("discarded: `frame0.png`, `result.csv`");
 
     let kept = forge(&home, &format!("{run} --output *.png --output result.csv --save out"), script).with(0);
     assert!(!kept.stderr.contains("warning"), "{}", kept.stderr);
@@ -41,27 +41,18 @@ fn undeclared_files_are_named_with_an_option_that_keeps_them() {
 }
 
 #[test]
-fn failed_task_keeps_its_small_files() {
+fn failed_task_keeps_only_its_outputs() {
     let (home, _dev) = start(&[("run.log", "mine")]);
-    let script = "echo diverged > run.log; echo 1 > z0; head -c 2000000 /dev/zero > large; touch .netrc; exit 9";
-    forge(&home, "run --output z{task}", script).with(9).and_error("`.netrc`, `large`").and_error("--failed --save");
+    let script = "echo diverged > run.log; echo 1 > z0; exit 9";
+    forge(&home, "run --output z{task}", script).with(9).and_error("discarded: `run.log`");
     assert_eq!([read(&home, "run.log"), read(&home, "z0")], ["mine", "1\n"]);
-    forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 2 files");
-    assert_eq!(read(&home, "out/run.log"), "diverged\n");
-
-    let dump = "echo $TOKEN | base64 > crash.log; echo 4 > own.log; exit 9";
-    forge(&home, "run --env TOKEN=correct-horse --output own.log", dump).with(9).and_error("discarded: `crash.log`");
-    forge(&home, "job result last --failed --save public", "").with(0).and_error("saved 1 file");
-    assert_eq!(read(&home, "public/own.log"), "4\n");
+    forge(&home, "job result last --failed --save out", "").with(0).and_error("saved 1 file");
 
     forge(&home, "run --checkpoint stat", "touch state; exit 85")
         .with(125)
         .and_error("the checkpoint `stat`; it wrote `state`");
 
     forge(&home, "run --output m[1].png", "touch 'm[1].png'").with(125).and_error("as `m[[]1].png`");
-
-    forge(&home, "project set demo --blob-bytes 1e5", "").with(0);
-    forge(&home, "run", "head -c 200000 /dev/urandom > run.log; exit 9").with(9).and_error("discarded: `run.log`");
 }
 
 #[test]

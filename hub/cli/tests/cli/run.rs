@@ -74,7 +74,7 @@ fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
 #[test]
 fn single_command_behaves_like_a_local_one() {
     let (home, _dev) = start(&[("made", "stale")]);
-    forge(&home, "run --output made", "echo fresh > made").with(0).and_error("replacing 1");
+    forge(&home, "run --output made", "echo fresh > made").with(0).and_error("replaced `made`");
     let run = forge(&home, "run --output made", r"printf 'a\377\033[0m'; printf oops >&2; echo fresh > made").with(0);
     assert_eq!((&*run.stdout, &*run.stderr), ("a\u{ff}\u{1b}[0m", "oops"));
     assert_eq!(fs::read_to_string(home.path("project/made")).expect("a file"), "fresh\n");
@@ -104,11 +104,10 @@ fn single_command_behaves_like_a_local_one() {
 #[test]
 fn correct_commands_are_quiet() {
     let (home, _dev) = start(&[("train", "1\n")]);
-    fs::write(home.path("stdin"), "the rest of a loop's list").expect("a file");
     for (line, script) in [
         ("run -- echo train :::", ""),
         ("run --each split=train --each pages=1-3 -- echo {split} {pages} {}", ""),
-        ("run --each f=@train --output out", "cat {f} > scratch; sort scratch > out"),
+        ("run --each f=@train --output out", "cat {f} > $TMPDIR/scratch; sort $TMPDIR/scratch > out"),
         ("run", "cat train || true"),
     ] {
         let said = forge(&home, line, script).with(0).stderr;

@@ -55,7 +55,7 @@ fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
     let home = Home::new();
     let _processes = start(&home, "prlimit --nofile=100", "--disk 2MB");
     let run = |options: &str, script| {
-        forge(&home, &format!("run --allow-wait --memory 64MiB --agent-retries 0 {options}"), script)
+        forge(&home, &format!("run --allow-wait --memory 64MiB --set agent_retries=0 {options}"), script)
     };
     let task_count = if forge_test_support::is_full() { 300 } else { 30 };
     run(&format!("--each n=1..{task_count} --output out"), "echo > out").with(0);
@@ -67,8 +67,8 @@ fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
 
     // The agent has room for one copy of these files.
     write_data(&home, 20);
-    run("--each n=1..4 --writable-input data", "true").with(0);
-    run("--detach --each n=1..2 --writable-input data", "sleep 900").with(0);
+    run("--each n=1..4 --input data:rw", "true").with(0);
+    run("--detach --each n=1..2 --input data:rw", "sleep 900").with(0);
     home.wait_for(&["job", "show", "last"], "the reason", |job| job["waiting_reason"]["code"] == "agent_shortage");
     forge(&home, "cancel last", "").with(0);
 
@@ -92,7 +92,7 @@ fn task_waits_for_inodes() {
     let fill = || (0..500).try_for_each(|number| fs::write(format!("{ballast}/{number}"), ""));
     fill().expect_err("the inodes run out");
 
-    forge(&home, "run --detach --allow-wait --memory 64MiB --agent-retries 0", "true").with(0);
+    forge(&home, "run --detach --allow-wait --memory 64MiB --set agent_retries=0", "true").with(0);
     home.wait_for(&["job", "show", "last"], "the reason", |job| {
         // The agent may have deleted a temporary file.
         fill().expect_err("the inodes run out");

@@ -234,7 +234,7 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     // This closure runs a two-step pipeline on the given samples. It returns those that were computed rather than
     // reused, and the hub's explanation of why.
     let pipeline = |samples: &str| {
-        let align = "--unnumbered --input {s}.fq step.sh --stdout {s}.bam -- sh step.sh {s}";
+        let align = "--set unnumbered --input {s}.fq step.sh --stdout {s}.bam -- sh step.sh {s}";
         let job = sh(&home, &format!("forge run --detach -o id --name align --reuse align --each s={samples} {align}"))
             .with(0)
             .stdout;
@@ -263,7 +263,7 @@ fn reuse_runs_only_what_has_changed_and_says_why() {
     sh(&home, &format!("for s in a,b,c a,c,b; do {numbered}; done")).with(0);
     let reason = "tasks 1, 2: the task number has changed, and the job is not `unnumbered`";
     assert_eq!(home.json(&["explain", "own"])["reuse"][1], reason);
-    assert_eq!(sh(&home, "forge run --unnumbered -- sh -c 'echo $FORGE_TASK$FORGE_SEED'").with(0).stdout, "\n");
+    assert_eq!(sh(&home, "forge run --set unnumbered -- sh -c 'echo $FORGE_TASK$FORGE_SEED'").with(0).stdout, "\n");
     let limited = "forge run --name m --reuse m --each m=$m --memory {m} -- printenv FORGE_PARAM_m";
     sh(&home, &format!("for m in 100MiB 200MiB; do {limited}; done")).with(0);
     assert_eq!(home.json(&["explain", "m"])["reuse"].as_array().map(Vec::len), Some(2));

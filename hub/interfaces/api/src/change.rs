@@ -77,8 +77,11 @@ fn task_fields() -> impl Iterator<Item = Field> {
         optional("failed_only", Type::Boolean, failed),
         optional("from_start", Type::Boolean, from_start),
     ];
-    // A retry cannot change the image or the conda environment, because the job's requirements are derived from them.
-    TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(retry_only_fields)
+    // A retry cannot change the software, because the job's requirements are derived from it.
+    TaskOptions::fields()
+        .into_iter()
+        .filter(|field| !matches!(field.name, "image" | "conda" | "wheels"))
+        .chain(retry_only_fields)
 }
 
 /// Describes a merge patch of an object with these fields.

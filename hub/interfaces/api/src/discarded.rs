@@ -3,7 +3,7 @@
 use crate::readable::grouped;
 use crate::remedy::{self, Suggestion};
 use crate::text;
-use forge_adapters::command::undeclared::Discarded;
+use forge_adapters::command::undeclared::{Discarded, IN_HOME, OUTSIDE};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
@@ -62,8 +62,12 @@ impl DiscardedFiles {
         let pattern = |path: &String| {
             Vec::from_iter(path.split_terminator('/').map(|name| generalize(name, parameters))).join("/")
         };
-        self.names.iter().map(pattern).collect()
+        self.names.iter().filter(|name| !is_outside(name)).map(pattern).collect()
     }
+}
+
+fn is_outside(name: &str) -> bool {
+    name.starts_with(IN_HOME) || name.starts_with(OUTSIDE)
 }
 
 /// Returns a file's name, or a glob for its extension if the name may vary or cannot be spelled in a pattern.
@@ -103,7 +107,14 @@ impl DiscardedSummary {
         };
         let detail =
             format!("{who} wrote files that are not outputs, and they were discarded: {}{example}", files.list());
-        let suggestions = vec![remedy::declare_outputs(&files.patterns(parameters), is_typical)];
+        let mut suggestions = Vec::new();
+        if files.names.iter().any(|name| is_outside(name)) {
+            suggestions.push(remedy::write_into_folder());
+        }
+        let patterns = files.patterns(parameters);
+        if !patterns.is_empty() {
+            suggestions.push(remedy::declare_outputs(&patterns, is_typical));
+        }
         DiscardedSummary { task_count, task, files, detail, suggestions }
     }
 }

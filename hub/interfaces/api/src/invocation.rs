@@ -28,6 +28,9 @@ pub struct TaskInvocation {
     pub inputs: Vec<TaskInputFile>,
     /// The text of further input files, by path.
     pub inline_inputs: BTreeMap<String, String>,
+    /// The files that were not sent, which the task can list but not read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub placeholders: Vec<FileEntry>,
 }
 
 /// An input of one task.

@@ -61,6 +61,7 @@ pub mod requests;
 pub mod resources;
 pub mod retention;
 pub mod running;
+pub mod saving;
 mod schema;
 pub mod set_aside;
 pub mod shard;

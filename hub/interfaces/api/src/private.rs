@@ -41,6 +41,14 @@ pub const CREDENTIALS: [&str; 27] = [
     ".local/share/forge/hub/",
 ];
 
+/// The extensions, and the words between `-`, `_` and `.`, with which a name suggests a secret.
+const SECRET_EXTENSIONS: [&str; 11] =
+    ["env", "jks", "kdbx", "key", "keytab", "p12", "pem", "pfx", "ppk", "tfstate", "tfvars"];
+const SECRET_WORDS: [&str; 8] =
+    ["accesskey", "apikey", "credential", "kagglejson", "kubeconfig", "password", "rootkey", "secret"];
+/// The file that lists what a folder leaves out.
+pub const IGNORE_FILE: &str = ".forgeignore";
+
 /// The files by which the data directory of a node, and that of an agent, is recognised.
 const DATA_DIRECTORIES: [[&str; 2]; 2] = [["node.key", "node.toml"], ["agent.key", "agent.toml"]];
 
@@ -62,6 +70,32 @@ pub fn is_version_control(name: &str) -> bool {
     let name = name.replace(is_invisible, "").to_ascii_lowercase();
     let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
     VERSION_CONTROL.iter().any(|folder| name == *folder || name.strip_suffix("~1") == Some(&folder[1..]))
+}
+
+/// Returns whether the name of a file or folder suggests that it holds a secret.
+///
+/// # Examples
+/// ```
+/// use forge_api::private::suggests_secret;
+///
+/// assert!(["server.pem", "API_keys.txt", "hf_token"].into_iter().all(suggests_secret));
+/// assert!(![".env.example", "secretome.csv", "tokens.json"].into_iter().any(suggests_secret));
+/// ```
+pub fn suggests_secret(name: &str) -> bool {
+    const SEPARATORS: [char; 3] = ['-', '_', '.'];
+    let name = name.to_lowercase();
+    let (stem, extension) = name.rsplit_once('.').unwrap_or((&name, ""));
+    if ["example", "sample", "template"].contains(&extension) {
+        return false;
+    }
+    let words = Vec::from_iter(name.split(SEPARATORS));
+    let mut phrases = words.windows(1).chain(words.windows(2)).map(<[_]>::concat);
+    let ends_with = |text: &str, word: &str| text.rsplit(SEPARATORS).next() == Some(word);
+    name.split('.').skip(1).any(|extension| SECRET_EXTENSIONS.contains(&extension))
+        || phrases.any(|phrase| SECRET_WORDS.contains(&phrase.trim_end_matches('s')))
+        || ends_with(&name, "token")
+        || ends_with(stem, "token")
+        || ends_with(name.trim_end_matches(".txt"), "key")
 }
 
 /// Returns whether an absolute path is a well-known credential, or the data directory of a node or an agent.
@@ -94,6 +128,8 @@ mod tests {
         assert_eq!(listed("| Version control"), VERSION_CONTROL);
         assert_eq!(listed("| Credential"), CREDENTIALS);
         assert_eq!(listed("| Data directories"), DATA_DIRECTORIES.concat());
+        assert_eq!(listed("| Suspicious extensions"), SECRET_EXTENSIONS);
+        assert_eq!(listed("| Suspicious words"), SECRET_WORDS);
     }
 
     #[test]

@@ -321,10 +321,17 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
 
 /// Returns how to keep the files that match these patterns, which contain no quotes. A retry cannot change outputs.
 pub(crate) fn declare_outputs(patterns: &BTreeSet<String>, are_required: bool) -> Suggestion {
-    let (flag, argument) = if are_required { ("output", "outputs") } else { ("optional-output", "optional_outputs") };
-    let flags: String = patterns.iter().map(|pattern| format!(" --{flag} {}", shell_word(pattern))).collect();
+    let flag = if are_required { "--output " } else { "--set optional_outputs=" };
+    let flags: String = patterns.iter().map(|pattern| format!(" {flag}{}", shell_word(pattern))).collect();
     let list = Vec::from_iter(patterns.iter().map(|pattern| format!("'{pattern}'"))).join(", ");
-    row!("to keep them, submit the job again with these files as outputs", "forge run{flags} …", "{argument}=[{list}]")
+    let argument =
+        if are_required { format!("outputs=[{list}]") } else { format!("set={{'optional_outputs': [{list}]}}") };
+    row!("to keep them, submit the job again with these files as outputs", "forge run{flags} …", "{argument}")
+}
+
+/// Returns how to keep the files that a task has written outside its folder.
+pub(crate) fn write_into_folder() -> Suggestion {
+    row!("only files in the task's own folder can be kept")
 }
 
 /// Returns what to do about a failure code, whatever the job's kind.

@@ -101,13 +101,21 @@ pub struct TaskOutput {
     /// keeps its `path`, which other tasks may have too.
     #[schema(example = "rate-0.1_run-2/plot.png")]
     pub saved_path: String,
+    /// Whether it is source code or executable. Clients name such a file when they create or change it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub code: bool,
 }
 
 impl TaskOutput {
+    /// Describes an entry that is saved under `saved_path`.
+    pub fn new(entry: FileEntry, saved_path: String) -> TaskOutput {
+        TaskOutput { code: crate::saving::is_code(&entry), entry, saved_path }
+    }
+
     /// Pairs each output file of a task with its `saved_path`. `values` are the task's [`TaskList::values`].
     pub fn list(tasks: &TaskList, task: u32, values: &[String], entries: Vec<TreeEntry>) -> Vec<TaskOutput> {
         let outputs = tasks.saved_paths(task, values, &entries).into_iter().zip(entries);
-        outputs.map(|(saved_path, entry)| TaskOutput { entry: entry.into(), saved_path }).collect()
+        outputs.map(|(saved_path, entry)| TaskOutput::new(entry.into(), saved_path)).collect()
     }
 
     /// Returns the task's own folder, if the file is saved in that.

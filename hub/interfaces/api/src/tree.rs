@@ -44,6 +44,7 @@ impl From<TreeEntry> for FileEntry {
             }
             EntryKind::Folder => FileEntry { r#type: FileType::Folder, ..entry },
             EntryKind::Link { target } => FileEntry { r#type: FileType::Link, target: Some(target), ..entry },
+            EntryKind::Placeholder { bytes } => FileEntry { bytes, ..entry },
         }
     }
 }

@@ -2,53 +2,36 @@
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..display._screen import plain
 from ..errors import ConflictError, warn
 from ..transport._transport import Transport
 from . import _blobs, _changes, _saving
-from ._changes import Change
 from ._saving import Entry
 
 
 class WorkdirDestination:
     """Saves the changes of a job with a `workdir`, and of its retries, once each has ended."""
 
-    def __init__(self, folder: Path, declared: Sequence[str], merges_outputs: bool) -> None:
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._declared = declared
-        #: Whether declared outputs go to their own paths, as those of calls do, instead of their ``saved_path``.
-        self._merges_outputs = merges_outputs
         self._lock = threading.Lock()
         self._saved_jobs: set[str] = set()
-        self._saved_versions: set[tuple[str, str, str | None]] = set()
 
     def save(self, transport: Transport, job_path: str) -> None:
         """Save the changes, unless that has been done."""
         with self._lock:
             if job_path in self._saved_jobs:
                 return
-            changes, sent = _changes.read(transport, job_path, self._folder)
-            if self._merges_outputs:
-                changes = [Change(name, {**entry, "saved_path": entry["path"]}) for name, entry in changes]
-            versions = {(name, entry["path"], entry["digest"]) for name, entry in changes}
-            # A retry repeats the results of earlier tasks, which must not replace what the user has made of them.
-            for name, entry in changes:
-                if (name, entry["path"], entry["digest"]) in self._saved_versions:
-                    sent[entry["path"]] = entry
             try:
-                _changes.save(transport, self._folder, changes, sent, self._declared)
+                _changes.save(transport, self._folder, _changes.read(transport, job_path, "declared"))
             except ConflictError as error:
                 # A file must not keep the job's values from their reader.
                 warn("; ".join([error.detail, *error.fixes]))
             self._saved_jobs.add(job_path)
-            self._saved_versions |= versions
 
 
 class OutputDestination:
@@ -70,6 +53,7 @@ class OutputDestination:
         had_differences = bool(self._differing)
         latest: dict[str, Entry] = {}
         written = set()
+        rewritten = {entry["path"] for entries in outputs for entry in entries if entry["path"] in self._last}
         for task, entries in zip(tasks, outputs, strict=True):
             for entry in entries:
                 self._record(task, entry)
@@ -79,9 +63,11 @@ class OutputDestination:
         versions = []
         for path in written & self._differing:
             versions += [(f"{task}/{path}", entry) for task, entry in self._merged[path].items()]
-        for path, entry in versions:
-            self._note_replacement(path, entry)
-        _saving.save(transport, self._folder, [*latest.items(), *versions], self._declared)
+        summary = _saving.save(transport, self._folder, [*latest.items(), *versions], self._declared)
+        # Values arrive in many parts, so replacements are reported once, and not those of the job's own files.
+        replaced = set() if self._has_replaced else summary.replaced - rewritten
+        self._has_replaced |= bool(replaced)
+        summary._replace(replaced=replaced).print()
         for path in written & self._differing:
             del self._merged[path]
         if self._differing and not had_differences:
@@ -90,15 +76,7 @@ class OutputDestination:
 
     def _record(self, task: int, entry: Entry) -> None:
         path = entry["path"]
-        if path not in self._last:
-            self._note_replacement(path, entry)
         self._last[path] = max(task, self._last.get(path, task))
         self._merged[path][task] = entry
         if next(iter(self._merged[path].values()))["digest"] != entry["digest"]:
             self._differing.add(path)
-
-    def _note_replacement(self, path: str, entry: Entry) -> None:
-        target = self._folder / path
-        if not self._has_replaced and os.path.lexists(target) and not _saving.has(target, entry):
-            self._has_replaced = True
-            print(plain(f"The outputs replace files with other contents, such as `{path}`"), file=sys.stderr)

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 import fnmatch
 import functools
 import glob
 import inspect
-import itertools
 import json
 import os
-import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
 from ..errors import InvalidRequestError
 from ..transport._transport import Transport
-from . import _blobs, _workdir
-from ._private import InputFilter
+from . import _blobs, _folder
+from ._private import SUSPICIOUS, InputFilter, refuse_secrets
 from ._saving import parents
 from ._spool import Part, Spool
 
@@ -30,8 +27,6 @@ FILES_MAX = 100_000
 #: Maximum size of a file that is uploaded in a pack, together with other small files.
 PACKED_BYTES_MAX = 1 << 20
 PACK_BYTES = 16 << 20
-#: How many entries of a folder are examined for files that calls do not get.
-LISTED_MAX = 500
 
 
 def listed(paths: Any) -> list[Any]:
@@ -66,14 +61,17 @@ def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
     """Return the files and empty folders, by their path on the worker. One outside this folder goes by its name."""
     found: dict[str, Path] = {}
     private = InputFilter()
+    suspicious: set[Path] = set()
     for pattern in map(os.path.expanduser, listed(patterns)):
-        matches = [Path(os.path.abspath(match)) for match in _matches(pattern) if private.admits_match(match, pattern)]
-        if not matches:
+        reasons = {Path(os.path.abspath(match)): private.check_match(match, pattern) for match in _matches(pattern)}
+        suspicious.update(match for match, reason in reasons.items() if reason == SUSPICIOUS)
+        matches = [match for match, reason in reasons.items() if not reason]
+        if not matches and SUSPICIOUS not in reasons.values():
             detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
             raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
         for match in matches:
             place = _within(workdir or Path.cwd(), match) or _within(Path.cwd(), match) or Path(match.name)
-            for source in walk(match, (), private):
+            for source in contents(match, suspicious):
                 path = (place / source.relative_to(match)).as_posix()
                 if path != "." and not found.setdefault(path, source).samefile(source):
                     raise InvalidRequestError(
@@ -82,25 +80,20 @@ def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
                 if len(found) > FILES_MAX:
                     fix = "put small files into an archive"
                     raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too_many_inputs", [fix])
+    refuse_secrets([os.path.relpath(source) for source in suspicious.difference(found.values())])
     # A folder whose contents were all left out was recorded as empty, but another pattern may have filled it.
     filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
     return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
 
 
-def walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
-    root = ancestors[0] if ancestors else path
+def contents(path: Path, suspicious: set[Path]) -> list[Path]:
+    """Return the files and empty folders of an input, and add those that may hold secrets to `suspicious` instead."""
     if path.is_file():
-        yield path
-    elif not path.is_dir() or path.resolve() in ancestors:
-        raise InvalidRequestError(
-            f"the input {path} is a special file, or a broken or circular link", "invalid_request"
-        )
-    elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
-        inside = (*ancestors, path.resolve())
-        for entry in entries:
-            yield from walk(entry, inside, private)
-    else:
-        yield path
+        return [path]
+    listing = _folder.select(path, keeps_links=False)
+    withheld = {listing.files[name] for name, reason in listing.withheld.items() if reason == SUSPICIOUS}
+    suspicious |= withheld
+    return [source for source in listing.files.values() if source not in withheld] or [path]
 
 
 def _selected(selector: Callable[..., Paths], args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[PathLike]:
@@ -172,11 +165,16 @@ class Inputs:
     ) -> None:
         self._in_project = in_project
         self._workdir = workdir
-        self._selection = _workdir.select(workdir) if workdir else _workdir.Selection()
+        listing = _folder.select(workdir, keeps_links=True) if workdir else _folder.Listing()
         named = _find([each for each in given if not callable(each)], workdir)
-        filled = {parent for path in named for parent in parents(path)}
-        self._shared = {path: source for path, source in self._selection.files.items() if path not in filled} | named
-        self._links = {path: target for path, target in self._selection.links.items() if path not in named}
+        covered = {*named, *(parent for path in named for parent in parents(path))}
+        unnamed = {path: source for path, source in listing.files.items() if path not in covered}
+        self._shared = unnamed | named
+        self._links = {path: target for path, target in listing.links.items() if path in unnamed}
+        if workdir:
+            refuse_secrets([path for path in unnamed if listing.withheld.get(path) == SUSPICIOUS])
+            _folder.check_size(workdir, {path: unnamed[path] for path in unnamed.keys() - self._links})
+        self._named = [Path(each).expanduser().resolve() for each in (*given, workdir) if each and not callable(each)]
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self.outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
         #: The manifest entries of files that the hub has from an earlier job.
@@ -184,17 +182,18 @@ class Inputs:
         self._own: dict[str, Path] = {}
         self._folder = workdir or Path.cwd()
         for path, source in self._shared.items():
-            if not workdir and self._is_output(f"{path}/") and source.is_file():
+            if not workdir and self.is_output(path) and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
 
     def keep(self, transport: Transport, spec: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""
         manifest = json.load(_blobs.read_blob(transport, spec["modules"]))
-        if place := spec.get("workdir"):
+        if place := spec.get("workdir") or spec.get("cwd"):
             inside = [entry for entry in manifest if entry["path"].startswith(f"{place}/")]
             manifest = [entry | {"path": entry["path"].removeprefix(f"{place}/")} for entry in inside]
-        self._kept = [entry for entry in manifest if entry["path"].split("/")[0] != ".forge"]
+        # Unlike the files of the project, inputs have modification times.
+        self._kept = [entry for entry in manifest if spec.get("workdir") or "mtime_ns" in entry]
         self._shared = {entry["path"]: Path.cwd() / entry["path"] for entry in self._kept}
         return self._kept
 
@@ -210,6 +209,8 @@ class Inputs:
                 entries.append({"path": path, "type": "link", "target": self._links[path]})
             elif source.is_dir():
                 entries.append({"path": path, "type": "folder"})
+            elif not os.access(source, os.R_OK):
+                entries.append({"path": path, "type": "placeholder", "bytes": source.stat().st_size})
             elif (length := source.stat().st_size) > PACKED_BYTES_MAX:
                 entries.append({"path": path, "digest": _blobs.upload_file(transport, source), "bytes": length})
             else:
@@ -246,7 +247,7 @@ class Inputs:
         if self._workdir and path.is_absolute() and (inside := _within(self._workdir, path)):
             return inside
         if path.is_absolute() and not self.selectors and self._in_project(str(path)) is not None:
-            # The project's copy has links to the shared inputs, next to its own files.
+            # The project's copy has the shared inputs next to its own files.
             return path
         return self._place_of(path) or path
 
@@ -259,34 +260,17 @@ class Inputs:
     def _places(self) -> dict[Path, Path]:
         return _places_of(self._shared)
 
-    @functools.cached_property
-    def places(self) -> dict[Path, str]:
-        """The paths on a worker of the shared inputs, their folders and the outputs, by their paths here."""
-        places = {here: there.as_posix() for here, there in self._places.items()}
-        for pattern in self.outputs:
-            if literal := re.sub(r"/?[^/]*[*?[].*", "", pattern):
-                places[self._folder / literal] = literal
-        return places
+    def has_folder(self, folder: str) -> bool:
+        """Return whether all of a local folder has been named."""
+        return any(_within(named, folder) for named in self._named)
 
-    def left_out(self) -> list[str]:
-        """Return the relative paths that exist here, but not in the folder of a call."""
-        if self._workdir:
-            return [path for path in self._selection.left_out if not path.endswith("__pycache__")]
-        left_out = []
-        sent = {each for path in self._shared for each in (path, *parents(path))}
-        for folder in ("", *{parent for path in self._shared for parent in parents(path)}):
-            with contextlib.suppress(OSError), os.scandir(self._folder / folder) as listing:
-                for entry in itertools.islice(listing, LISTED_MAX):
-                    path = posixpath.join(folder, entry.name)
-                    if path not in sent and entry.name != "__pycache__" and not self._is_output(f"{path}/"):
-                        left_out.append(path)
-        return left_out
+    def moved(self) -> dict[Path, str]:
+        """Return the paths on a worker of the shared inputs that lie outside its folder here."""
+        return {source: path for path, source in self._shared.items() if not _within(self._folder, source)}
 
-    def covers(self, path: str) -> bool:
-        """Return whether a path on a worker is that of a shared input or of an output."""
-        return path in self._shared or self._is_output(f"{path}/")
-
-    def _is_output(self, prefix: str) -> bool:
+    def is_output(self, path: str) -> bool:
+        """Return whether a declared output covers a path on a worker."""
+        prefix = f"{path}/"
         # In `fnmatch`, `*` also matches a slash.
         names = prefix.split("/")[:-1]
         return any(

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import os
 import re
+from collections.abc import Collection, Iterable
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
@@ -25,6 +28,14 @@ CREDENTIALS = (
 )
 #: The files by which the data directory of a node, and that of an agent, is recognised.
 DATA_DIRECTORIES = (("node.key", "node.toml"), ("agent.key", "agent.toml"))
+#: The extensions, and the words between `-`, `_` and `.`, with which a name suggests a secret.
+SECRET_EXTENSIONS = ("env", "jks", "kdbx", "key", "keytab", "p12", "pem", "pfx", "ppk", "tfstate", "tfvars")
+SECRET_WORDS = ("accesskey", "apikey", "credential", "kagglejson", "kubeconfig", "password", "rootkey", "secret")
+#: The files that mark a virtual environment, a conda environment and a tool's cache.
+CACHE_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+#: Two of the reasons why an entry is not sent.
+GENERATED = "environment or cache"
+SUSPICIOUS = "may hold a secret"
 IGNORE_FILE = ".forgeignore"
 GIT_IGNORE_FILE = ".gitignore"
 #: How many paths a message names.
@@ -53,6 +64,39 @@ def well_known(path: Path, is_folder: bool = False) -> str | None:
     return "credentials" if is_listed or is_data else None
 
 
+def is_generated(folder: Path) -> bool:
+    """Return whether a folder is an environment or a cache."""
+    return folder.name == "__pycache__" or any(os.path.exists(folder / name) for name in CACHE_MARKERS)
+
+
+def suggests_secret(name: str) -> bool:
+    """Return whether the name of a file or folder suggests that it holds a secret."""
+    name = name.lower()
+    if name.endswith((".example", ".sample", ".template")):
+        return False
+    words = re.split(r"[-_.]", name)
+    phrases = (*words, *map("".join, itertools.pairwise(words)))
+    return (
+        any(extension in SECRET_EXTENSIONS for extension in name.split(".")[1:])
+        or any(phrase.rstrip("s") in SECRET_WORDS for phrase in phrases)
+        or bool(re.search(r"(^|[-_.])(token(\.[^.]*)?|key(\.txt)?)$", name))
+    )
+
+
+def refuse_secrets(paths: Collection[str]) -> None:
+    """Raise `InvalidRequestError` if there are any of these files, whose names suggest secrets."""
+    if paths:
+        fixes = ["list each in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it"]
+        fixes.append("or send one this time by naming it as an input")
+        raise InvalidRequestError(f"these files may hold secrets: {quote(paths)}", "invalid_request", fixes)
+
+
+def quote(paths: Iterable[str], count_max: int = NAMED_MAX) -> str:
+    """Name the first few of some paths."""
+    names = [f"`{path}`" for path in sorted(paths)]
+    return ", ".join(names[:count_max]) + (f" and {len(names) - count_max} more" if len(names) > count_max else "")
+
+
 class InputFilter:
     """Decides what folders and wildcards leave out. Paths are absolute.
 
@@ -71,29 +115,32 @@ class InputFilter:
         self.exclude_file = _exclude_file(self._repository) if self._repository else None
         #: The rules by folder and ignore file, strongest first, each with the length of its folder's path.
         self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
+        self._is_behind_link = functools.cache(_is_behind_link)
 
-    def admits(self, path: Path, root: Path) -> bool:
-        """Return whether an entry is uploaded with the folder `root`, which the user has named."""
-        return not self.check(path, root)
+    def check(self, path: Path, root: Path, default: str | None = None) -> str | None:
+        """Return why an entry of the folder `root` is not sent, if it is not."""
+        reason = self.check_name(path, default)
+        return (self._check_target(path, root) if reason in (None, default, SUSPICIOUS) else None) or reason
 
-    def check(self, path: Path, root: Path) -> str | None:
-        """Return why an entry of the folder `root` is left out, if it is."""
-        return self.check_name(path) or self._check_target(path, root)
-
-    def admits_match(self, match: str, pattern: str) -> bool:
-        """Return whether a pattern's match is uploaded. Components that the pattern spells out count as named."""
+    def check_match(self, match: str, pattern: str) -> str | None:
+        """Return why a pattern's match is not sent. Components that the pattern spells out count as named."""
         named = ("", *PurePath(pattern).parts)
         steps = (*reversed(Path(match).parents), Path(match))
         unnamed = (Path(os.path.abspath(step)) for step in steps if step.name not in named)
-        return all(self.admits(step, step.parent) for step in unnamed)
+        reasons = {reason for step in unnamed if (reason := self.check(step, step.parent))}
+        # A pattern such as `*.pem` asks for such files.
+        if len(reasons) > 1 or any(map(suggests_secret, named)):
+            reasons.discard(SUSPICIOUS)
+        return min(reasons, default=None)
 
     def _check_target(self, path: Path, root: Path) -> str | None:
-        if not (path.is_symlink() and os.path.exists(path)) or _ANNEX in (target := path.resolve()).as_posix():
+        is_linked = path.is_symlink() or self._is_behind_link(path.parent, root)
+        if not (is_linked and os.path.exists(path)) or _ANNEX in (target := path.resolve()).as_posix():
             return None
         root = root.resolve()
         steps = (step for step in (target, *target.parents) if not root.is_relative_to(step))
         reasons = (self.check_name(step) if step.is_relative_to(root) else well_known(step) for step in steps)
-        return next(filter(None, reasons), None)
+        return next((reason for reason in reasons if reason not in (None, GENERATED)), None)
 
     def check_name(self, path: Path, default: str | None = None) -> str | None:
         """Return why a path is left out, if it is. Only a `.forgeignore` can override the `default` reason."""
@@ -101,13 +148,19 @@ class InputFilter:
             return reason
         if rule := self._rule_for(path, IGNORE_FILE):
             return None if rule.is_negated else IGNORE_FILE
+        if os.path.isdir(path) and is_generated(path):
+            return GENERATED
+        if suggests_secret(path.name):
+            return SUSPICIOUS
         if self._repository and (rule := self._rule_for(path, GIT_IGNORE_FILE)) and not rule.is_negated:
             return default or GIT_IGNORE_FILE
         return default
 
     def _rule_for(self, path: Path, file: str) -> _Rule | None:
+        if not (rules := self._rules_in(path.parent, file)):
+            return None
         text = path.as_posix() + ("/" if os.path.isdir(path) else "")
-        for start, rule in self._rules_in(path.parent, file):
+        for start, rule in rules:
             if rule.regex.search(text[start:]):
                 return rule
         return None
@@ -121,6 +174,10 @@ class InputFilter:
             is_outermost = not folder.name or (file == GIT_IGNORE_FILE and folder == self._repository)
             self._rules[folder, file] = own + ([] if is_outermost else self._rules_in(folder.parent, file))
         return self._rules[folder, file]
+
+
+def _is_behind_link(folder: Path, root: Path) -> bool:
+    return any(step.is_symlink() for step in (folder, *folder.parents) if not root.is_relative_to(step))
 
 
 class _Rule(NamedTuple):

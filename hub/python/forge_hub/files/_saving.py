@@ -9,18 +9,20 @@ import json
 import os
 import posixpath
 import re
+import sys
 import time
+import urllib.parse
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from email.message import Message
 from email.utils import collapse_rfc2231_value
 from pathlib import Path
-from typing import Any
-from urllib.parse import quote
+from typing import Any, NamedTuple
 
+from ..display._screen import plain
 from ..errors import ConflictError, ForgeError, warn
 from ..transport._transport import Transport
 from . import _blobs
-from ._private import NAMED_MAX, is_version_control
+from ._private import NAMED_MAX, is_version_control, quote
 
 #: An entry of a task's `outputs`, with the `url` of its contents, and their `offset` in the `bundle` of all its files.
 Entry = Mapping[str, Any]
@@ -29,19 +31,38 @@ Entry = Mapping[str, Any]
 BUNDLE_BYTES = 1 << 20
 
 
+class Summary(NamedTuple):
+    """The code that a save has created or changed, and the other files that it has replaced with different ones."""
+
+    code: set[str]
+    replaced: set[str]
+
+    def print(self) -> None:
+        """Name all of the code, so that a machine cannot hide one file among many."""
+        if self.replaced:
+            print(plain(f"Replaced {quote(self.replaced)}"), file=sys.stderr)
+        if self.code:
+            print(plain(f"New or changed code: {quote(self.code, len(self.code))}"), file=sys.stderr)
+
+
 def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
     """Return all outputs of a task."""
-    outputs, bundle = transport.json("GET", f"{job_path}/tasks/{task}")["outputs"], f"{job_path}/tasks/{task}/files"
+    return located(job_path, task, transport.json("GET", f"{job_path}/tasks/{task}")["outputs"])
+
+
+def located(job_path: str, task: int, outputs: list[dict[str, Any]]) -> list[Entry]:
+    """Add to each of a task's outputs where it is downloaded from."""
+    bundle = f"{job_path}/tasks/{task}/files"
     offsets = itertools.accumulate((each["bytes"] for each in outputs), initial=0)
     return [
-        each | {"url": f"{bundle}/{quote(each['path'])}", "bundle": bundle, "offset": offset}
+        each | {"url": f"{bundle}/{urllib.parse.quote(each['path'])}", "bundle": bundle, "offset": offset}
         for each, offset in zip(outputs, offsets, strict=False)
     ]
 
 
 def save(
     transport: Transport, folder: Path, entries: Iterable[tuple[str, Entry]], declared: Sequence[str] = ()
-) -> None:
+) -> Summary:
     """Create entries under these paths.
 
     Outputs that the user has `declared` in this process replace files. Otherwise a difference is a `ConflictError`.
@@ -63,7 +84,7 @@ def save(
         target = folder / entry["path"]
         if not declared and os.path.lexists(target) and not has(target, entry):
             raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
-    write(transport, folder, {entry["path"]: entry for entry in by_path.values()})
+    return write(transport, folder, {entry["path"]: entry for entry in by_path.values()})
 
 
 def has(target: Path, entry: Entry) -> bool:
@@ -81,14 +102,20 @@ def parents(path: str) -> Iterator[str]:
         yield path
 
 
-def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = ()) -> None:
+def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = ()) -> Summary:
     """Create or replace these paths. A link has to lead to one of them, or to one that was `sent`."""
     groups: dict[object, list[Entry]] = {}
+    summary = Summary(set(), set())
     for path, entry in entries.items():
         target = prepare(folder, path)
+        is_present = has(target, entry)
+        if entry.get("code") and not (is_present and (os.access(target, os.X_OK) or not entry["executable"])):
+            summary.code.add(path)
+        elif os.path.lexists(target) and not is_present:
+            summary.replaced.add(path)
         if entry["type"] == "folder":
             target.mkdir(exist_ok=True)
-        elif entry["type"] == "file" and has(target, entry) and not (target.is_symlink() and path in sent):
+        elif entry["type"] == "file" and is_present and not (target.is_symlink() and entry.get("replaces")):
             if not target.is_symlink():
                 _set_attributes(target, entry)
         elif entry["type"] == "file":
@@ -100,38 +127,44 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
     for path, entry in entries.items():
         if entry["type"] != "link":
             continue
-        if posixpath.normpath(posixpath.join(posixpath.dirname(path), entry["target"])) not in known:
+        if target_of(path, entry) not in known:
             warn(f"the link `{path}` is not saved, because it leads to no output")
             continue
         link = prepare(folder, path)
         link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
+    return summary
+
+
+def target_of(path: str, link: Entry) -> str:
+    """Return the path that a link leads to if it is at `path`."""
+    return posixpath.normpath(posixpath.join(posixpath.dirname(path), str(link["target"])))
 
 
 def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
     """Describe the part of a path that the user would have had to name, because a file there may run as the user."""
-    if part := version_control_part(folder, path, declared):
+    if part := _version_control_part(folder, path, declared):
         return part
-    if declared and path.startswith(".") and not is_declared(path, declared):
+    if declared and path.startswith(".") and not _is_declared(path, declared):
         return f"`{path.partition('/')[0]}` (hidden)"
     return None
 
 
-def is_declared(path: str, declared: Sequence[str]) -> bool:
+def _is_declared(path: str, declared: Sequence[str]) -> bool:
     """Return whether a declared output covers a path. For a hidden path, it has to start with a dot."""
-    return any(parts[0].startswith(".") or not path.startswith(".") for parts in patterns_for(path, declared))
+    return any(parts[0].startswith(".") or not path.startswith(".") for parts in _patterns_for(path, declared))
 
 
-def patterns_for(path: str, declared: Sequence[str]) -> list[list[str]]:
+def _patterns_for(path: str, declared: Sequence[str]) -> list[list[str]]:
     """Return the components of each declared output that covers a path."""
     patterns = (re.sub(r"\{\w+\}", "*", pattern).split("/") for pattern in declared)
     return [parts for parts in patterns if _matches([*parts, "**"], Path(path).parts)]
 
 
-def version_control_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+def _version_control_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
     """Describe the version-control folder that a path leads into, unless a declared output spells it out."""
     names = Path(path).parts
-    matching = patterns_for(path, declared)
+    matching = _patterns_for(path, declared)
     named_count = max((sum(map(is_version_control, parts)) for parts in matching), default=0)
     positions = [at for at, name in enumerate(names) if is_version_control(name)]
     # The outermost folder is the only one that may be a link.

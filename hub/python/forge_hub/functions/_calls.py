@@ -8,7 +8,6 @@ import functools
 import itertools
 import json
 import os
-import posixpath
 import types
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,7 +24,7 @@ from ..project._host import Host
 from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _captions, _logging, _lookups, _settings, _workers
+from . import _captions, _logging, _settings, _workers
 from ._core import SINGLE_CALL_LABEL, PythonCore, python_core_of
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, WORKER_MODULES, Item, Shipper
@@ -143,7 +142,7 @@ class Caller:
         caller = self.continuing(first)
         name = name_of(function)
         sender = Sender(caller, self.transport.waiting())
-        sender.fields["packages"] = first.get("packages")
+        sender.fields |= {name: first.get(name) for name in ("packages", "wheels")}
         if job.is_attached and first.get("modules"):
             sender.inputs.keep(job.transport, first)
         items = sender.pack_map(function, iterables)
@@ -208,8 +207,6 @@ class Sender:
         self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
         #: The fields that select a worker, with the modules and the files that they provide.
         self._environment: tuple[dict[str, Any], set[str], Environment] | None = None
-        #: The checksums of the local paths that workers lack.
-        self._left_out: list[int] = []
 
     def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
         """Copy what each worker calls first, unless that has been done for the epoch of this call."""
@@ -298,25 +295,25 @@ class Sender:
         if self._environment is None or self._environment[1:] != (imported, found):
             context = self._context | {"import_path": found.import_path, "reloads": self._epoch.number}
             context["outputs"] = self.inputs.outputs
+            place = self.workdir_place or mirrored(str(self._folder))
+            volumes = [volume.partition(":")[0] for volume in listed(caller.options.get("volumes"))]
+            fields: dict[str, Any] = {}
             if caller.host:
                 context |= caller.host.modules(imported, self._context["path"]) if in_place else {"path": []}
             else:
-                has_volumes = bool(caller.options.get("volumes"))
-                context |= {"roots": found.roots, "separator": os.sep, "has_volumes": has_volumes}
-                context["workdir"] = self.workdir_place
-                left_out = [posixpath.join(self.workdir_place, path) for path in self.inputs.left_out()]
-                in_project = found.missing(self.inputs, self.workdir_place)
-                self._left_out = _lookups.describe(left_out) + _lookups.describe(in_project)
+                client = found.client_paths({str(self._folder): place} if self.workdir_place else {})
+                fields |= {"cwd": place, "client": client}
+                context |= {"roots": found.roots, "separator": os.sep, "has_volumes": bool(volumes)}
+                context |= {"place": place, "folders": client["folders"]}
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self.transport)
             modules = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
-            if self.workdir_place:
-                entries = found.entries_with_workdir(self.workdir_place, self._uploaded)
-            else:
-                entries = found.entries(self.inputs)
-                entries = entries + [each for each in self._uploaded if each["path"] not in found.files]
-            fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, entries, found.blobs(entries))}
-            if caller.packages is not None or found.packages:
+            entries = found.entries(place, self.inputs, self._uploaded, bool(self.workdir_place), volumes)
+            fields["modules"] = self._shipper.manifest(modules, entries, found.blobs(entries))
+            fields["placeholders"] = any(entry.get("type") == "placeholder" for entry in entries)
+            if found.is_unresolved and "packages" not in self.fields:
+                fields |= _program.resolve_packages(self.transport, found.packages, _environment.python_version())
+            elif caller.packages is not None or found.packages:
                 fields["packages"] = found.packages
             # Workers on this machine read the files later, when any of them may have been edited.
             sources = self._epoch.sources(imported, only_edited=not in_place)
@@ -368,7 +365,7 @@ class Sender:
     def set_destination(self, job: PythonCore) -> None:
         """Have a job's files come back to this machine."""
         if self.workdir_place:
-            job.workdir = WorkdirDestination(self._folder, self.inputs.outputs, merges_outputs=True)
+            job.workdir = WorkdirDestination(self._folder)
         elif self.inputs.outputs:
             job.destination = OutputDestination(self._folder, self.inputs.outputs)
 
@@ -411,7 +408,6 @@ class Sender:
                 is_pool=self.pool is not None,
                 logging=_logging.describe(),
                 libraries=self._libraries(),
-                left_out=self._left_out,
             )
             spec |= {"python": _environment.python_version(), "name": name, "worker_group": self.workers.name}
             response = send(spec | environment | self.fields)
@@ -441,6 +437,7 @@ class Sender:
 
     def _forget_modules(self) -> None:
         self.transport.link.manifests.clear()
+        self.transport.link.packages.clear()
         self._environment = None
 
     def forget_uploads(self) -> None:

@@ -27,6 +27,11 @@ _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").r
 #: Hints for code that works in the caller's process but not on a worker, keyed by a pattern of the exception.
 _EXCEPTION_FIXES = {
     "^FileNotFoundError": 'send files with `hub.options(inputs=...)`, or your folder with `workdir="."`',
+    "Permission denied|Too many levels of symbolic links": (
+        "a file that was not sent, such as a large or Git-ignored one, cannot be opened; "
+        'send it with `hub.options(inputs=...)`, or your whole folder with `workdir="."`'
+    ),
+    "CalledProcessError: ": 'a program cannot open files that were not sent; see `inputs=...` and `workdir="."`',
     "^NameError": 'a call gets only the globals that its code names; send others with `hub.options(send="NAME")`',
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
     "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",

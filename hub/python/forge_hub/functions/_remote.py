@@ -28,11 +28,10 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _captions, _logging, _lookups, _replica
+    from . import _captions, _logging, _replica
 else:
     import forge_captions as _captions
     import forge_logging as _logging
-    import forge_lookups as _lookups
     import forge_replica as _replica
 
 __tracebackhide__ = True
@@ -103,8 +102,16 @@ def located(path: str) -> str:
         if (path + separator).startswith(root + separator):
             # A volume may provide the original, which is complete and may be writable.
             is_mounted = _context["has_volumes"] and os.path.exists(os.path.dirname(path))
-            return path if is_mounted else f"{_context['work']}/{copy}{path[len(root) :].replace(separator, '/')}"
+            return path if is_mounted else _path_of(copy) + path[len(root) :].replace(separator, "/")
     return path
+
+
+def _path_of(place: str) -> str:
+    """Return the absolute path of one of the job's folders: that of the client, if the sandbox has it."""
+    for mounted, path in _context["mounted"].items():
+        if f"{place}/".startswith(f"{mounted}/"):
+            return f"{path}{place.removeprefix(mounted)}"
+    return os.path.normpath(f"{_context['work']}/{place}")
 
 
 def warning_category(name: str) -> Any:
@@ -265,7 +272,12 @@ def _adopt_context(work: str) -> None:
     """Take on what a process pool's worker would inherit. `_host` describes it."""
     with open(f"{work}/.forge/context.json", "rb") as file:
         _context.update(json.load(file), work=work)
-    _context["folder"] = os.path.normpath(os.path.join(work, _context.get("workdir", "")))
+    _context["mounted"] = {}
+    for folder in _context.get("folders", ()):
+        with contextlib.suppress(OSError):
+            if os.path.samefile(folder["path"], f"{work}/{folder['input']}"):
+                _context["mounted"].setdefault(folder["input"], folder["path"])
+    _context["folder"] = _path_of(_context.get("place", "."))
     _context.setdefault("cwd", _context["folder"])
     if "environ" in _context:
         import multiprocessing
@@ -278,10 +290,10 @@ def _adopt_context(work: str) -> None:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
-    elif not _visible_files(home := os.path.expanduser("~")):
-        # A sandbox starts with an empty home folder, which ends with the worker.
-        _context["home"] = home
-    if folders := [f"{work}/{folder}" for folder in _context["import_path"]]:
+    else:
+        # An input may be a module.
+        sys.path.append(_context["folder"])
+    if folders := [_path_of(folder) for folder in _context["import_path"]]:
         sys.path[:0] = folders
         # A call may start another interpreter.
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*folders, os.environ.get("PYTHONPATH")]))
@@ -339,9 +351,8 @@ class Function:
         self._warnings: set[str] = set()
         if not _context:
             _adopt_context(job.work)
-        #: The worker's temporary home folder, until this job has been warned about the files in it.
-        self._home: str | None = _context.get("home")
-        _lookups.watch(job.work, settings["left_out"])
+        #: The worker repeats a call that finds a name taken in one of these.
+        job.own_folders = [job.work, job.scratch, _context["folder"]]
         for library in settings["libraries"]:
             with contextlib.suppress(ImportError):
                 __import__(library)
@@ -354,20 +365,6 @@ class Function:
             _used.clear()
 
     def __call__(self, item: Any) -> Any:
-        _lookups.missed = None
-        try:
-            return self._call(item)
-        except FileNotFoundError:
-            # The exception has a hint of its own.
-            _lookups.missed = None
-            raise
-        finally:
-            if _lookups.missed:
-                fix = "to send it, name it in `hub.options(inputs=...)`"
-                print(f"warning: the call looked for `{_lookups.missed}`, which was left out; {fix}", file=sys.stderr)
-                _lookups.watch(self.job.work, ())
-
-    def _call(self, item: Any) -> Any:
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
         _used.append(set())
@@ -395,7 +392,6 @@ class Function:
                     self._stage(cleanup, *files.pop())
                 value = function(*args, **kwargs)
             _report_open_outputs(_context["folder"])
-        self._report_home()
         return value
 
     def warn_once(self, message: str) -> None:
@@ -403,13 +399,6 @@ class Function:
         if message not in self._warnings:
             self._warnings.add(message)
             print(f"warning: {message}", file=sys.stderr)
-
-    def _report_home(self) -> None:
-        """Warn of files in the home folder. The agent reports only those in the working directory."""
-        if self._home and (names := _visible_files(self._home)):
-            self._home = None
-            fix = "to keep files, write them to a relative path, and list it in the option `outputs`"
-            print(f"warning: `~/{min(names)}` will be discarded with this worker; {fix}", file=sys.stderr)
 
     def _adopt_logging(self) -> None:
         """Apply the client's settings after the imports, which is the order that they had there."""
@@ -464,12 +453,33 @@ class Function:
             if not os.path.isdir(target := f"{target}/{name}"):
                 os.mkdir(target)
                 cleanup.callback(_try, os.rmdir, target)
-        with open(
-            os.open(target := f"{_context['folder']}/{path}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb"
-        ) as file:
+        target = f"{_context['folder']}/{path}"
+        if os.access(target, os.R_OK) and _has_contents(target, parts):
+            return
+        if os.path.lexists(target):
+            _set_aside(cleanup, path)
+        with open(os.open(target, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
             cleanup.callback(_try, os.unlink, target)
             for part in parts:
                 _copy(part, file)
+
+
+def _set_aside(cleanup: contextlib.ExitStack, path: str) -> None:
+    """Move the project's version of a file, which is usually a placeholder, out of sight until the next call."""
+    # The client's own path is on another mount, which a rename cannot leave.
+    original = f"{_context['work']}/{_context['place']}/{path}"
+    aside = f"{_context['work']}/.forge-{os.urandom(8).hex()}"
+    os.rename(original, aside)
+    cleanup.callback(os.rename, aside, original)
+
+
+def _has_contents(path: str, parts: list[Part]) -> bool:
+    with open(path, "rb") as file:
+        for part in parts:
+            _copy(part, expected := io.BytesIO())
+            if file.read(expected.tell()) != expected.getvalue():
+                return False
+        return not file.read(1)
 
 
 def _report_open_outputs(work: str) -> None:
@@ -482,14 +492,6 @@ def _report_open_outputs(work: str) -> None:
             if is_output and is_in_work and os.lstat(link).st_mode & stat.S_IWUSR:
                 problem = f"the output `{path}` is still open, so what is buffered or written later will be lost"
                 print(f"warning: {problem}; open and close it within each call", file=sys.stderr)
-
-
-def _visible_files(folder: str) -> list[str]:
-    """Return the names in a folder, except hidden ones such as the caches of libraries."""
-    try:
-        return [name for name in os.listdir(folder) if not name.startswith(".")]
-    except OSError:
-        return []
 
 
 def _try(remove: Callable[[str], None], path: str) -> None:

@@ -34,6 +34,8 @@ _BUFFERED_BYTES_MIN = 1 << 20
 _FRAME = struct.Struct("<IIBBQ")
 _WITHOUT_VALUE = 2
 _CANCELLED = 3
+_HAS_PRINTED = 1
+_HAS_DISCARDED = 2
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 
 
@@ -199,15 +201,13 @@ class PythonJob(TaskJob[T]):
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
         self._core.warn_of_doubts()
         if (self._core.status.get("request") or self.status()["request"])["spec"].get("workdir"):
-            changes, sent = _changes.read(self._core.transport, self._core.path, folder)
-            is_own = self._core.is_trusted or self._core.author[0] == self._core.user_id()
-            _changes.save(self._core.transport, folder, changes, sent if is_own else None, ())
+            _changes.save(self._core.transport, folder, _changes.read(self._core.transport, self._core.path))
             return
         tasks = [row["task"] for row in self._core.transport.items(f"{self._core.path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         if not entries:
             warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
-        _saving.save(self._core.transport, folder, entries)
+        _saving.save(self._core.transport, folder, entries).print()
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
         return _blobs.in_parallel(lambda task: _saving.outputs_of(self._core.transport, self._core.path, task), tasks)
@@ -357,7 +357,7 @@ class Reader:
         without_value: set[int] = set()
         tracebacks: dict[int, list[str]] = {}
         while offset < len(page):
-            task, count, status, has_printed, size = _FRAME.unpack_from(page, offset)
+            task, count, status, flags, size = _FRAME.unpack_from(page, offset)
             offset += _FRAME.size + size
             if status == _WITHOUT_VALUE:
                 without_value.update(range(task, task + count))
@@ -370,7 +370,9 @@ class Reader:
                     problem = f"checksum mismatch in the value of call {task} of job {job.id}"
                     raise ForgeError(problem, "digest_mismatch")
                 outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
-            if has_printed:
+            if flags & _HAS_DISCARDED:
+                job.warn_of_discarded()
+            if flags & _HAS_PRINTED:
                 printed.append(task)
         if without_value:
             for row in job.transport.items(f"{job.path}/tasks", _LATEST_FAILURES):

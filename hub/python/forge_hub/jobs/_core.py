@@ -27,6 +27,7 @@ class JobCore:
         self.progress: bool | None = None
         #: Set if this process has submitted the job with the option `workdir`.
         self.workdir: WorkdirDestination | None = None
+        self._has_checked_discarded = False
 
     def fetch_status(self) -> dict[str, Any]:
         self.status = dict(self.transport.json("GET", self.path))
@@ -49,6 +50,13 @@ class JobCore:
     def save_changes(self) -> None:
         if self.workdir:
             self.workdir.save(self.transport, self.path)
+
+    def warn_of_discarded(self) -> None:
+        """Name the files that tasks have written and not kept. Only the first call has an effect."""
+        if not self._has_checked_discarded:
+            self._has_checked_discarded = True
+            if discarded := self.transport.json("GET", f"{self.path}/tasks/summary").get("discarded"):
+                warn("; ".join([discarded["detail"], *hints(discarded)]))
 
     def warn_of_doubts(self) -> None:
         result = self.status["result"] or {}

@@ -52,8 +52,6 @@ class JobOptions(TypedDict, total=False):
         Spending limit.
     deadline : float, str or timedelta
         Fail if the job has not finished this long after its submission, in seconds or like ``"2h"``.
-    agent_retries : int
-        Retries per task when agents fail.
     max_concurrency : int
         Run at most this many tasks at a time.
     allow_wait : bool
@@ -67,6 +65,10 @@ class JobOptions(TypedDict, total=False):
         only on request. It must be deterministic, and its results appear once the whole job has been verified.
     progress : bool
         Whether waiting shows a progress bar. By default, terminals and notebooks get one, except with ``await``.
+    set : mapping
+        Rarely needed fields, as with ``forge run --set``: `agent_retries` and `cpu_class`; for your own code,
+        `optional_outputs`, `seed`, `grace_period`, `idle_timeout` and `log_limit_bytes`; and for programs, `speculate`,
+        `unnumbered` and `assume_unchanged`. Each replaces an earlier value of its field.
     """
 
     name: str | None
@@ -81,13 +83,13 @@ class JobOptions(TypedDict, total=False):
     software: str | Sequence[str] | None
     max_credits: int | float | str | Decimal | None
     deadline: Duration | None
-    agent_retries: int | None
     max_concurrency: int | None
     allow_wait: bool | None
     after: HasId | str | Sequence[HasId | str] | None
     after_any: HasId | str | Sequence[HasId | str] | None
     verify: str | Mapping[str, Any] | None
     progress: bool | None
+    set: Mapping[str, Any] | None
 
 
 class TaskOptions(JobOptions, total=False):
@@ -97,12 +99,8 @@ class TaskOptions(JobOptions, total=False):
     ----------
     time_limit : float, str or timedelta
         How long one call or task may run, by default an hour.
-    grace_period : float, str or timedelta
-        How long it gets between SIGTERM and SIGKILL, by default 10 seconds.
     open : bool
         Keep the job open for more tasks, until `TaskJob.close`. See `PythonJob.add` and `CommandJob.add`.
-    idle_timeout : float, str or timedelta
-        Close an open job after this long without an addition, or a keepalive from its executor. That cancels nothing.
     retries : int
         How many more times a task that fails is run.
     max_failures : int
@@ -121,16 +119,10 @@ class TaskOptions(JobOptions, total=False):
         Conda packages such as ``"gdal>=3.9"``, or an environment file. For a function, your Python is added.
     network : bool
         Allow network access.
-    seed : int
-        Determines each task's ``FORGE_SEED``.
-    log_limit : int or str
-        How much of a task's stdout, and stderr, is kept.
     """
 
     time_limit: Duration | None
-    grace_period: Duration | None
     open: bool | None
-    idle_timeout: Duration | None
     retries: int | None
     max_failures: int | None
     max_memory: Size | None
@@ -140,8 +132,6 @@ class TaskOptions(JobOptions, total=False):
     image: str | os.PathLike[str] | None
     conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
     network: bool | None
-    seed: int | None
-    log_limit: Size | None
 
 
 class CallOptions(TaskOptions, total=False):
@@ -157,8 +147,6 @@ class CallOptions(TaskOptions, total=False):
         arguments of each call, with those keywords that it accepts, and returns the paths that only that call needs.
     outputs : path or iterable of paths
         Files, folders or globs that each call writes. They are saved in the current folder along with its value.
-    optional_outputs : path or iterable of paths
-        Like `outputs`, but a call need not write them.
     packages : sequence of str, or False
         Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
         to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
@@ -178,7 +166,6 @@ class CallOptions(TaskOptions, total=False):
     workdir: PathLike | None
     inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]] | None
     outputs: Paths | None
-    optional_outputs: Paths | None
     packages: Sequence[str] | bool | None
     batch_size: int | None
     logs: bool | None
@@ -252,6 +239,7 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     ),
     "regions": ("requirements.regions", as_list),
     "software": ("requirements.software", as_list),
+    "cpu_class": ("requirements.cpu_class", _same),
     "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
     "deadline": ("limits.deadline", _duration),
     "idle_timeout": ("limits.idle_timeout", _duration),
@@ -274,12 +262,18 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "conda": ("spec.conda", _software),
     "network": ("spec.network", _same),
     "seed": ("spec.seed", _same),
-    "log_limit": ("spec.log_limit_bytes", size_bytes),
+    "log_limit_bytes": ("spec.log_limit_bytes", size_bytes),
 }
 OPTIONS = frozenset(_FIELDS)
-JOB_OPTIONS = JobOptions.__optional_keys__ & OPTIONS
+#: The fields of the option `set`: for any job, for programs only, and all of them. Internally, each is an option.
+JOB_SETTINGS = frozenset({"agent_retries", "cpu_class"})
+PROGRAM_SETTINGS = frozenset({"assume_unchanged", "speculate", "unnumbered"})
+SETTINGS = (
+    JOB_SETTINGS | PROGRAM_SETTINGS | {"grace_period", "idle_timeout", "log_limit_bytes", "optional_outputs", "seed"}
+)
+JOB_OPTIONS = (JobOptions.__optional_keys__ & OPTIONS) | JOB_SETTINGS
 #: The options that go to the hub, and those that the client applies itself.
-ALL_OPTIONS = CallOptions.__optional_keys__
+ALL_OPTIONS = CallOptions.__optional_keys__ | SETTINGS
 RETRY_OPTIONS = OPTIONS - {"group", "verify", "env", "seed", "open", "image", "conda"}
 _LIMITS = {name for name in OPTIONS if _FIELDS[name][0].startswith("limits.")}
 UPDATE_OPTIONS = {"name", "labels", "priority", "time_limit"} | _LIMITS
@@ -303,6 +297,18 @@ def convert(options: Mapping[str, Any], allowed: Collection[str] = _FIELDS) -> d
     return {name: value for name, value in converted.items() if value is not None}
 
 
+def flatten(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with the fields of `set` in its place. Raises `TypeError` for a misplaced name."""
+    flat = dict(options)
+    settings = flat.pop("set", {})
+    for name in ("log_limit_bytes" if name == "log_limit" else name for name in flat):
+        if name in SETTINGS:
+            raise TypeError(f"`{name}` is not an option; use `set={{'{name}': ...}}`")
+    if unknown := set(settings or ()) - SETTINGS:
+        raise TypeError(f"`set` has no field `{min(unknown)}`; expected one of {', '.join(sorted(SETTINGS))}")
+    return flat | (dict.fromkeys(SETTINGS) if settings is None else dict(settings))
+
+
 def validate(options: Mapping[str, Any]) -> None:
     """Raise like `convert`, but accept the options that the client applies itself."""
     convert({name: value if name in OPTIONS else None for name, value in options.items()}, ALL_OPTIONS)
@@ -315,7 +321,10 @@ def reject_keywords(function: str, names: Collection[str]) -> None:
     name = min(names)
     message = f"{function}() got an unexpected keyword argument '{name}'"
     if close := difflib.get_close_matches(name, ALL_OPTIONS, 1, cutoff=0.85):
-        message += f"; to set the job's option, use `hub.options({close[0]}=...)`"
+        option = f"set={{'{close[0]}': ...}}" if close[0] in SETTINGS else f"{close[0]}=..."
+        message += f"; to set the job's option, use `hub.options({option})`"
+    elif name == "writable_inputs":
+        message += "; use `inputs='PATH:rw'`"
     raise TypeError(message)
 
 

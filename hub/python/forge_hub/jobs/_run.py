@@ -33,6 +33,7 @@ class CommandCore(TaskCore):
 
     def wait(self, watch: Watch) -> None:
         super().wait(watch)
+        self.warn_of_discarded()
         if not self._has_warned_of_checkpoints and (warning := self.status.get("resumed", {}).get("warning")):
             self._has_warned_of_checkpoints = True
             warn(warning)
@@ -55,9 +56,7 @@ class CommandJob(TaskJob[TaskTable]):
         *,
         each: Any = None,
         inputs: Paths = (),
-        writable_inputs: Paths = (),
         outputs: Paths = (),
-        optional_outputs: Paths = (),
         stdout: PathLike | None = None,
         checkpoint: Paths = (),
         **options: Unpack[_options.TaskOptions],
@@ -76,13 +75,11 @@ class CommandJob(TaskJob[TaskTable]):
         """
         flags = file_flags(
             inputs=inputs,
-            writable_inputs=writable_inputs,
             outputs=outputs,
-            optional_outputs=optional_outputs,
             stdout=stdout,
             checkpoint=checkpoint,
         )
-        added = submit(self._core.transport, command, each, [*flags, f"--job={self.id}"], options)
+        added = submit(self._core.transport, command, each, [*flags, f"--job={self.id}"], _options.flatten(options))
         return range(added["first"], added["first"] + added["count"])
 
     def retry(self, *, from_start: bool = False, **options: Any) -> Self:
@@ -125,7 +122,7 @@ def file_flags(**files: Paths | None) -> list[str]:
     """Return the flags for those arguments of `Runner.run` that name files."""
     flags = []
     for name, paths in files.items():
-        flag = name.removesuffix("s").replace("_", "-")
+        flag = name.removesuffix("s")
         for path in listed(paths):
             if callable(path):
                 raise TypeError(f"a program's `{name}` cannot be a function; use a placeholder such as '{{path}}'")
@@ -143,9 +140,14 @@ def package_flags(packages: Paths | bool) -> list[str]:
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
+    options = dict(options)
+    yield from (f"--set=optional_outputs={os.fspath(path)}" for path in listed(options.pop("optional_outputs", None)))
+    yield from (f"--set={name}" for name in sorted(_options.PROGRAM_SETTINGS) if options.pop(name, None))
     for name, value in _options.convert(options).items():
         flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"
-        if name in ("after", "after_any"):
+        if name in _options.SETTINGS:
+            yield f"--set={name}={value}"
+        elif name in ("after", "after_any"):
             yield from (f"{flag}={job['job']}" for job in value)
         elif name == "verify":
             parts = [str(value[field]) for field in ("mode", "percent", "copies", "agree") if field in value]

@@ -23,7 +23,7 @@ from typing import Any
 import cloudpickle
 
 from ..errors import InvalidRequestError, warn
-from ..files._private import InputFilter
+from ..files._private import SUSPICIOUS, InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
 from ._distributions import Distribution, applicable, installed, is_installed, name_of
@@ -103,7 +103,7 @@ def capture(
     pin : bool
         Whether to include installed packages. Otherwise they are left to the agent.
     requirements : sequence of str
-        Further packages. Each replaces the pin of its name, and leaves its dependencies to the agent's resolver.
+        Further packages. One that the installed version does not satisfy replaces its pin, and has yet to be resolved.
     loaded : callable
         Returns the source that this process has imported, by real path, which is sent instead of later edits.
 
@@ -144,7 +144,7 @@ def capture(
 def minimal() -> Environment:
     """Return what every worker needs: this cloudpickle, because only the same version is sure to load its pickles."""
     files = _module_files("cloudpickle", os.path.dirname(cloudpickle.__file__), Watch())
-    return Environment({path: _disk.read(source) for path, source in sorted(files)}, [], [], {}, [])
+    return Environment({path: _disk.read(source) for path, source in sorted(files)}, [], [], {})
 
 
 def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
@@ -177,21 +177,19 @@ class _Search:
         self.watch = Watch()
         self._pin = pin
         self._requirements = requirements
-        #: The distributions whose versions the caller has chosen.
-        self._chosen = set(map(name_of, requirements))
         self._installed = installed()
+        self._packages = {text for text in requirements if not self._is_satisfied(text)}
+        #: The distributions whose versions the caller has chosen.
+        self._chosen = {name_of(text) for text in self._packages if applicable(text)}
         self._private = InputFilter()
-        #: The files to ship, by their paths on a worker, and the local code among them, by its paths here.
-        self._files: dict[str, File | None] = {}
-        self._code: dict[str, File] = {}
-        self._left_out: list[str] = []
+        #: The files to ship, by their paths on a worker.
+        self._files: dict[str, _tree.Node] = {}
         self._bytes = 0
         self._roots: set[str] = set()
         #: The file or the folder of each local top-level module, with its path on a worker.
         self._modules: dict[str, str] = {}
-        self._packages = set(requirements)
         #: The arguments with which `_require` has been called.
-        self._required: set[tuple[Distribution, str, bool]] = set()
+        self._required: set[tuple[Distribution, str]] = set()
         self._has_declarations = False
         self._pending: list[str] = []
 
@@ -203,7 +201,7 @@ class _Search:
         if root := _roots.main_root():
             self._add_project(root, is_main=True)
         for text in self._requirements:
-            self._ship_for_chosen(text)
+            self._require_text(text)
         self.run(imported)
         self._ship_trees()
         parents = sorted({place.rpartition("/")[0] for place in self._modules.values()})
@@ -213,7 +211,8 @@ class _Search:
         # With nothing to install, an agent needs no environment.
         has_packages = not all(text.endswith(EXCLUDED_MARKER) for text in self._packages)
         files = dict(sorted((self._files | minimal().files).items()))
-        return Environment(files, sorted(self._packages) if has_packages else [], import_path, roots, self._left_out)
+        packages = sorted(self._packages) if has_packages else []
+        return Environment(files, packages, import_path, roots, bool(self._chosen))
 
     def run(self, imported: Iterable[str]) -> None:
         seen = {"", "__main__", "__mp_main__", "cloudpickle"}
@@ -249,7 +248,6 @@ class _Search:
         self._modules[location] = f"{parent}/{name}"
         files = _module_files(name, location, self.watch, self._private)
         code = {source: self._ship(name, f"{parent}/{path}", source) for path, source in files}
-        self._code |= code
         self._follow(code)
         if root := _roots.root_of(folder):
             self._add_project(root, is_main=not _roots.script() and Path.cwd().is_relative_to(root))
@@ -284,10 +282,16 @@ class _Search:
         for folder, place in folders.items():
             is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
             if is_whole and place not in self._files:
-                tree = _tree.Tree(folder, self.watch)
-                for path, file in tree.read(self._code, self._loaded).items():
-                    self._files.setdefault(place + path.removeprefix(folder).replace(os.sep, "/"), file)
-                self._left_out += map(mirrored, tree.left_out)
+                self._add_tree(folder, place, _tree.BYTES_MAX)
+        # Calls can list the current folder even if it is no project, so that a glob does not come up empty.
+        if not any(map(Path.cwd().is_relative_to, self._roots)) and _roots.may_be_root(Path.cwd()):
+            self._roots.add(os.getcwd())
+            self._add_tree(os.getcwd(), mirrored(os.getcwd()), room=0)
+
+    def _add_tree(self, folder: str, place: str, room: int) -> None:
+        for path, node in _tree.read(Path(folder), self.watch, self._loaded, room).items():
+            self._files.setdefault(f"{place}/{path}".rstrip("/"), node)
+        self._files.setdefault(place, None)
 
     def _visit_installed(self, name: str, location: str) -> None:
         providers = self._installed.by_module.get(name, [])
@@ -306,41 +310,37 @@ class _Search:
             else:
                 self.watch.modules |= found.modules
 
-    def _ship_for_chosen(self, text: str) -> None:
-        """If the version here satisfies a requirement of the caller, ship what it needs and an agent cannot install."""
+    def _is_satisfied(self, text: str) -> bool:
+        """Return whether pip would leave a requirement as it is installed here. Extras may need further packages."""
         requirement = applicable(text)
         found = self._installed.by_name.get(name_of(text))
-        if requirement and found and found.version and requirement.specifier.contains(found.version, prereleases=True):
-            self._chosen.discard(found.name)
-            self._require_text(text, pins=False)
-            self._chosen.add(found.name)
-            if not found.pin:
-                self._packages.discard(text)
+        if not (requirement and found and found.version) or requirement.url or (requirement.extras and found.pin):
+            return False
+        return requirement.specifier.contains(found.version, prereleases=True)
 
-    def _require_text(self, text: str, extra: str = "", pins: bool = True) -> None:
+    def _require_text(self, text: str, extra: str = "") -> None:
         if not (requirement := applicable(text, extra)):
             return
         if name_of(text) == "forge-hub":
             self._pending.append("forge_hub")
         elif found := self._installed.by_name.get(name_of(text)):
             for each in ("", *requirement.extras):
-                self._require(found, each, pins)
+                self._require(found, each)
 
-    def _require(self, found: Distribution, extra: str = "", pins: bool = True) -> None:
-        """Pin or ship a distribution and its dependencies. Without `pins`, an agent chooses the versions."""
-        if (found, extra, pins) in self._required or found.name in ("forge-hub", *self._chosen):
+    def _require(self, found: Distribution, extra: str = "") -> None:
+        """Pin or ship a distribution and its dependencies."""
+        if (found, extra) in self._required or found.name in ("forge-hub", *self._chosen):
             return
-        self._required.add((found, extra, pins))
+        self._required.add((found, extra))
         if not found.project and found.is_newer_than_import():
             problem = f"calls use {found.name} {found.version}, which was installed after this process had imported it"
             warn(f"{problem}, so their results may differ from those here; restart Python or the notebook's kernel")
         if not found.pin:
             self._ship_distribution(found)
-        elif pins:
+        else:
             self._packages.add(found.pin)
         for text in found.requirements:
-            # An agent knows nothing of the dependencies of what is shipped.
-            self._require_text(text, extra, pins or not found.pin)
+            self._require_text(text, extra)
 
     def _ship_distribution(self, found: Distribution) -> None:
         self._packages.add(found.name + EXCLUDED_MARKER)
@@ -361,7 +361,7 @@ class _Search:
         return {source: self._ship(name, f"{SITE_PACKAGES}/{path}", source) for path, source in files}
 
     def _ship(self, name: str, path: str, source: str) -> File:
-        if known := self._files.get(path):
+        if isinstance(known := self._files.get(path), File):
             return known
         self._bytes += os.path.getsize(source)
         if self._bytes > BYTES_MAX or len(self._files) >= FILES_MAX:
@@ -428,7 +428,9 @@ def _module_files(
             path = f"{prefix}/{entry.name}"
             if not (has_data or (entry.name.isidentifier() if entry.is_dir() else _CODE.search(path))):
                 continue
-            if (private and not private.admits(Path(entry.path), Path(location))) or entry.name.startswith("."):
+            # A module such as `token.py` has been asked for, by importing its package.
+            reason = private.check(Path(entry.path), Path(location)) if private else None
+            if reason not in (None, SUSPICIOUS) or entry.name.startswith("."):
                 continue
             if entry.is_file():
                 yield path, entry.path

@@ -78,7 +78,7 @@ def root_of(folder: str) -> str | None:
         return root
     path = script()
     own = os.path.realpath(os.path.dirname(path) if path else os.getcwd())
-    return own if Path(folder).resolve().is_relative_to(own) and _may_be_root(Path(own)) else None
+    return own if Path(folder).resolve().is_relative_to(own) and may_be_root(Path(own)) else None
 
 
 def spellings(root: str) -> list[str]:
@@ -91,12 +91,12 @@ def _marked_root(folder: str) -> str | None:
     start = Path(folder).resolve()
     for names in _MARKERS:
         for candidate in (start, *start.parents):
-            if any(os.path.exists(candidate / name) for name in names) and _may_be_root(candidate):
+            if any(os.path.exists(candidate / name) for name in names) and may_be_root(candidate):
                 return str(candidate)
     return None
 
 
-def _may_be_root(folder: Path) -> bool:
+def may_be_root(folder: Path) -> bool:
     """Return False for the folders that collect unrelated files, and for those above them."""
     general = ("~/Desktop", "~/Documents", "~/Downloads", "/tmp", "/var/tmp", tempfile.gettempdir(), folder.anchor)
     paths = [Path(os.path.expanduser(path)).resolve() for path in ("~", *general)]

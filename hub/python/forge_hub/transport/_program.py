@@ -26,6 +26,8 @@ _STATUS_BY_EXIT_CODE = {2: 400, 5: 404, 6: 403, 7: 409, 8: 503}
 _KEYWORDS = {"input": "inputs", "output": "outputs", "label": "labels", "region": "regions"}
 #: With these variables, the program waits for the hub from its first request.
 WAIT_FOR_HUB = {"FORGE_WAIT_FOR_HUB": "1"}
+#: How many sets of requirements a client remembers the pins for.
+RESOLUTIONS_MAX = 64
 #: How often the stderr of a running program is read.
 POLL_SECONDS = 0.2
 
@@ -62,6 +64,8 @@ def run(transport: Transport, arguments: Sequence[str]) -> str:
     urls = ",".join(dict.fromkeys((transport.link.url, *transport.link.urls)))
     # Other users can read a process's arguments, but not its environment.
     access = {"FORGE_URL": urls, "FORGE_KEY": context.key or "", "FORGE_CA": context.ca or ""}
+    # uv is next to this interpreter, whose environment may not have been activated.
+    access["PATH"] = os.pathsep.join([*os.get_exec_path(), os.path.dirname(sys.executable)])
     if transport.waits_for_hub:
         access |= WAIT_FOR_HUB
     process = _supervise(transport, [find(), *arguments], access)
@@ -130,6 +134,18 @@ def resolve(transport: Transport, option: str, given: list[str] | dict[str, Any]
     if option == "conda" and b"@EXPLICIT" not in text:
         flags.append(f"--conda=python={python}")
     return json.loads(run(transport, ["software", "resolve", "-o", "json", *flags]))
+
+
+def resolve_packages(transport: Transport, requirements: Sequence[str], python: str) -> dict[str, Any]:
+    """Pin requirements and their dependencies, upload a wheel of each that has none, and return a spec's fields."""
+    known = transport.link.packages
+    flags = tuple(f"--packages={text}" for text in (*requirements, f"python=={python}"))
+    if not (resolved := known.get(flags)):
+        resolved = dict(json.loads(run(transport, ["software", "resolve", "-o", "json", *flags])))
+        if len(known) >= RESOLUTIONS_MAX:
+            known.clear()
+        known[flags] = resolved
+    return resolved
 
 
 def _with_keywords(document: dict[str, Any]) -> dict[str, Any]:

@@ -98,6 +98,8 @@ class Link:
     store_failed_at: float = -math.inf
     #: The manifests of recent jobs, which probably still hold them and their files.
     manifests: deque[str] = field(default_factory=lambda: deque(maxlen=16))
+    #: The pins and wheels for recent requirements.
+    packages: dict[tuple[str, ...], dict[str, Any]] = field(default_factory=dict)
     outage: _waiting.Outage = field(default_factory=_waiting.Outage)
 
     def record_delay(self, seconds: float) -> None:

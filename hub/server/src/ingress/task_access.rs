@@ -17,6 +17,9 @@ use forge_projections::adapter::{Adapter, Blobs, Fault};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
+/// The part of a blob that holds one task's files.
+pub type Bundle = Slice;
+
 /// Limits of the cache. The program that was loaded last is kept whatever its size.
 const PROGRAMS_MAX: usize = 1024;
 const CACHE_BYTES_MAX: u64 = 128 << 20;
@@ -70,10 +73,7 @@ pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> R
     {
         return Ok(());
     }
-    if !is_command {
-        return Err(not_found());
-    }
-    let Payload { program, task } = hub.read(|world| payload_of(world, lease)).ok_or_else(not_found)?;
+    let Payload { program, .. } = hub.read(|world| payload_of(world, lease)).ok_or_else(not_found)?;
     if digest == program.digest
         || rest.task_access.get(&program).is_some_and(|access| access.is_shared(&digest))
         || records::blobs::is_checkpoint_of(hub, lease, &digest)?
@@ -81,20 +81,48 @@ pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> R
         return Ok(());
     }
 
+    check_input(rest, request, lease, digest).await.map(drop)
+}
+
+/// Returns the range of a stored blob that the caller's task knows by `digest`, if it may read such a bundle.
+///
+/// # Errors
+/// 503 if the node cannot tell yet.
+pub async fn find_bundle(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<Option<Bundle>, Problem> {
+    let Some((_, lease)) = request.lease() else { return Ok(None) };
+    if request.grant.as_ref().is_none_or(|grant| grant.operation != Operation::Task) {
+        return Ok(None);
+    }
+    match check_input(rest, request, lease, digest).await {
+        Err(problem) if problem.code == Code::NotFound => Ok(None),
+        checked => Ok(checked?.bundle(&digest)),
+    }
+}
+
+/// Checks that a command's program lists a blob for the task of this lease.
+async fn check_input(
+    rest: &RestState,
+    request: &BlobRequest,
+    lease: LeaseId,
+    digest: Digest,
+) -> Result<Arc<InputAccess>, Problem> {
+    let hub = &request.hub;
+    let project = request.project;
+    let not_found = || Problem::not_found(format!("blob {digest}"));
+    let Payload { program, task } = hub.read(|world| payload_of(world, lease)).ok_or_else(not_found)?;
     let state = rest.clone();
     let runtime = tokio::runtime::Handle::current();
-    let work = move |meter: &Meter| -> Result<bool, Fault> {
+    let work = move |meter: &Meter| -> Result<Option<Arc<InputAccess>>, Fault> {
         let mut view = View::new(&state.blobs, runtime.clone(), meter, project, None);
         view.owner = Owner::TasksOf(project, lease.job);
         let blobs = meter.watch(&view);
         let access = state.task_access.get_or_load(&program, &blobs)?;
-        access.allows(task, &digest, &blobs)
+        Ok(if access.allows(task, &digest, &blobs)? { Some(access) } else { None })
     };
     let user = hub.read(|world| world.tenants.user_of(world.jobs.get(lease.job)?.by.key));
     let lane = Lane { project: Some(project), user, class: Class::Check };
     let cause = match rest.budget.run(lane, work).await {
-        Ok(Ok(true)) => return Ok(()),
-        Ok(Ok(false)) => return Err(not_found()),
+        Ok(Ok(access)) => return access.ok_or_else(not_found),
         Ok(Err(fault)) if fault.code == FailureCode::BlobLost => return Err(records::blobs::blob_problem(fault)),
         Ok(Err(fault)) => fault.detail,
         Err(error) => error.to_string(),
@@ -103,9 +131,9 @@ pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> R
     Err(Problem::new(Code::BlobStoreUnavailable, format!("failed to read the list of the task's files: {cause}")))
 }
 
-/// Returns the payload of a command's lease, or `None` if its stage has left the state.
+/// Returns the payload of a lease, or `None` if it is not a command's or its stage has left the state.
 fn payload_of(world: &World, lease: LeaseId) -> Option<Payload> {
-    let job = world.jobs.get(lease.job)?;
+    let job = world.jobs.get(lease.job).filter(|job| job.submitted.kind == command::KIND)?;
     let stage = job.stage_of(lease.shard)?;
     Payload::decode(&Command.payload(stage.spec(&job.submitted), &stage.plan_body, stage.local(lease.shard)))
 }

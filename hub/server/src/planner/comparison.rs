@@ -1,5 +1,6 @@
 //! Pairs the commands of a job with those of an earlier job, and finds out which of them have changed.
 
+use super::earlier_results::EarlierResults;
 use super::effect::Context;
 use crate::records::job_files::FinishedJob;
 use crate::records::tasks::StoredTasks;
@@ -31,6 +32,7 @@ pub struct Comparison<'a> {
     /// The earlier tasks that no new task has matched yet, by identity. Each matches only once, so that identical tasks
     /// keep separate results.
     unpaired: BTreeSet<(Digest, ShardIndex)>,
+    results: EarlierResults,
 }
 
 impl<'a> Comparison<'a> {
@@ -54,6 +56,7 @@ impl<'a> Comparison<'a> {
             earlier: BTreeMap::new(),
             taken_over: BTreeMap::new(),
             unpaired: BTreeSet::new(),
+            results: EarlierResults::starting_at(from),
         };
         comparison.load_earlier(from)?;
 
@@ -93,8 +96,21 @@ impl<'a> Comparison<'a> {
                 Ok(())
             })?;
         }
+        for (planned, change) in plans.iter_mut().filter(|(_, change)| change.is_none()) {
+            *change = self.changed_input(planned)?;
+        }
         self.earlier.insert(id, plans);
         Ok(())
+    }
+
+    /// Finds the first shared input that differs from an earlier plan's, and is not a result of the earlier runs.
+    fn changed_input(&mut self, earlier: &Planned) -> Result<Option<Change>, Fault> {
+        for file in self.new.changed_inputs(earlier) {
+            if !self.results.contains(self.context, self.stored, file)? {
+                return Ok(Some((TaskChange::Input, Some(file.path.clone()))));
+            }
+        }
+        Ok(None)
     }
 
     /// Calls `visit` with the plan and the submitter of a job, and then with those of each of its additions.

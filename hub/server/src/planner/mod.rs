@@ -1,6 +1,7 @@
 //! The planner: runs the effects that split jobs into shards and reduce their results. Active only on the leader.
 
 mod comparison;
+mod earlier_results;
 mod effect;
 mod inputs;
 pub(crate) mod lineage;

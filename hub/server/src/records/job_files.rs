@@ -163,6 +163,31 @@ impl FinishedJob {
         })
     }
 
+    /// Calls `visit` with each output of any task, under both of the paths at which a client may have saved it.
+    ///
+    /// # Errors
+    /// The first error from `visit` or `blobs`, or `job_unreadable`.
+    pub fn visit_saved_files(
+        &self,
+        stored: StoredTasks<'_>,
+        blobs: &dyn Blobs,
+        visit: &mut dyn FnMut(TreeEntry) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let Some(tasks) = tasks_of(&self.job) else { return Ok(()) };
+        let plans = TaskPlans::new(self.id, &self.job, &tasks, stored.0);
+        for row in stored.rows(self.id, &self.job)? {
+            blobs.ensure_wanted()?;
+            let TaskRow { task, outcome: RowOutcome::Result(result), .. } = row? else { continue };
+            let plan = plans.of(task).map_err(|error| unreadable_job(self.id, &error))?;
+            let folder = plan.folder(task, &plan.values(task, blobs)?);
+            for file in TaskResult::decode(&result).unwrap_or_default().outputs.load(blobs)? {
+                visit(TreeEntry { path: format!("{folder}/{}", file.path), ..file.clone() })?;
+                visit(file)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns at most `parts_max` files with the records of a Python job's calls, in the order of its items. The job
     /// that `blobs` belongs to then holds them.
     ///

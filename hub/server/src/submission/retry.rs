@@ -41,6 +41,12 @@ impl Submitter<'_> {
         {
             request["spec"]["env"] = env;
         }
+        // A colleague must not choose where this user's client saves files.
+        if !self.owns(original)
+            && let Some(client) = request.pointer_mut("/spec/client").and_then(Value::as_object_mut)
+        {
+            client.remove("save");
+        }
         let mut draft = self.draft(original.project(), &request)?;
 
         let fact = &mut draft.submission.fact;
@@ -58,13 +64,16 @@ impl Submitter<'_> {
         self.create_job(draft).await
     }
 
+    fn owns(&self, job: &JobRecord) -> bool {
+        self.requester.hub.read(|world| world.tenants.user_of(job.by.key)) == self.requester.user
+    }
+
     /// Checks that the client may run a job's program again as a job of their own.
     fn check_repeatable(&self, id: JobId, job: &JobRecord) -> Result<(), Problem> {
         rules::require_ordinary(id, job, "retry")?;
         // Only its owner may repeat a Python job. The client would unpickle the new job's results, which would let the
         // original owner's code run on its machine.
-        let owner = self.requester.hub.read(|world| world.tenants.user_of(job.by.key));
-        if job.submitted.kind == "python" && owner != self.requester.user {
+        if job.submitted.kind == "python" && !self.owns(job) {
             let detail =
                 format!("only its owner can retry {id}, because the results of a Python job can run code in a client");
             return Err(Problem::new(Code::Forbidden, detail));

@@ -1,12 +1,13 @@
 //! Which blobs each task of a plan reads. This must cover all that an agent fetches for a [`Program`](super::Program).
 
-use super::Slice;
+use super::bundles::Bundles;
 use super::manifest::{FILES, InputFile};
 use super::program::{Stored, not_a_program};
 use super::spec::Spec;
 use super::task_input::TaskInput;
 use super::tasks::Tasks;
 use super::tree::TREE_FACTOR;
+use super::{EntryKind, Slice, TreeEntry};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,6 +23,7 @@ pub struct InputAccess {
     shared: BTreeSet<Digest>,
     /// The other files, sorted by path.
     unshared: Vec<InputFile>,
+    bundles: Bundles,
     memory_bytes: u64,
 }
 
@@ -46,7 +48,33 @@ impl InputAccess {
         let names = tasks.names();
         let parse = |text: &String| TaskInput::parse(text, &names).map_err(|_| invalid());
         let task_inputs = tasks.spec().task_inputs.iter().map(parse).collect::<Result<Vec<_>, Fault>>()?;
-        Ok(InputAccess { tasks, task_inputs, shared, unshared: files, memory_bytes })
+
+        let mut encoded = alloc::vec![0; program.offset.saturating_sub(tasks.table_bytes()) as usize];
+        if !encoded.is_empty() {
+            blobs.read(&program.digest, tasks.table_bytes(), &mut encoded)?;
+        }
+        let mut bundles = Bundles::new();
+        let mut rest = &encoded[..];
+        while let Ok(((digest, range), after)) = postcard::take_from_bytes(rest) {
+            bundles.insert(digest, range);
+            rest = after;
+        }
+        let memory_bytes = memory_bytes + 2 * encoded.len() as u64;
+        Ok(InputAccess { tasks, task_inputs, shared, unshared: files, bundles, memory_bytes })
+    }
+
+    /// Returns the range that a digest stands for, if the program lists that part of a blob as a blob of its own.
+    pub fn bundle(&self, digest: &Digest) -> Option<Slice> {
+        self.bundles.get(digest).copied()
+    }
+
+    /// Makes one of the program's files refer to the blob in which it is really stored.
+    pub fn locate(&self, entry: &mut TreeEntry) {
+        if let EntryKind::File { stored, .. } = &mut entry.kind
+            && let Some(bundle) = self.bundle(&stored.digest)
+        {
+            *stored = Slice { digest: bundle.digest, offset: bundle.offset + stored.offset, bytes: stored.bytes };
+        }
     }
 
     /// Returns an estimate of the memory that this value holds.

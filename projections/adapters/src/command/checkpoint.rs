@@ -50,7 +50,9 @@ pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Index, Fault> {
     let mut index = alloc::vec![0; index_bytes as usize];
     blobs.read(digest, index_end - index_bytes, &mut index)?;
     let mut index: Index = extensible::decode(&index).ok_or_else(invalid)?;
-    if index.deleted.lines().any(|path| check_path(path).is_err()) {
+    if index.deleted.lines().any(|path| check_path(path).is_err())
+        || index.entries.iter().any(TreeEntry::is_placeholder)
+    {
         return Err(invalid());
     }
     let mut next_offset = 0u64;

@@ -5,7 +5,7 @@
 
 use super::tasks::{Layout, PlanHead};
 use super::tree::TREE_FACTOR;
-use super::{EntryKind, InputFile, Invocation, Program, Spec, TaskOptions, WRITABLE};
+use super::{EntryKind, InputFile, Invocation, Program, Spec, TaskOptions, TreeEntry, WRITABLE, manifest};
 use crate::encoding::encode;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -42,7 +42,7 @@ pub fn not_compared(spec: &Spec) -> Vec<String> {
     if !options.secrets.is_empty() {
         names.push("the values of secrets".into());
     }
-    if spec.packages.is_some() {
+    if spec.packages.iter().flatten().any(|package| !package.contains("==")) {
         names.push("the versions of unpinned Python packages".into());
     }
     if options.image.is_none() {
@@ -135,7 +135,12 @@ impl Planned {
                 new.workdir == old.workdir && new.options.log_limit_bytes == old.options.log_limit_bytes,
             ),
         ])
-        .or_else(|| changed_input(self.program.shared_inputs(), earlier.program.shared_inputs()))
+    }
+
+    /// Returns the inputs of all tasks that differ from those of the `earlier` plan: each in its new version or, if it
+    /// is gone, in its old one.
+    pub fn changed_inputs<'p>(&'p self, earlier: &'p Planned) -> Vec<&'p TreeEntry> {
+        changed_inputs(self.program.shared_inputs(), earlier.program.shared_inputs())
     }
 
     /// Compares the per-task settings and inputs of two tasks with the same [`Planned::identity`].
@@ -161,7 +166,8 @@ impl Planned {
             (TaskChange::Outputs, outputs == old_outputs),
             (TaskChange::Resources, self.cpus(task) == earlier.cpus(earlier_task)),
         ]);
-        let change = change.or_else(|| changed_input(&new.inputs, &old.inputs));
+        let changed_input = changed_inputs(&new.inputs, &old.inputs).first().map(|entry| entry.path.clone());
+        let change = change.or(changed_input.map(|path| (TaskChange::Input, Some(path))));
         if change.is_none() && numbers != old_numbers {
             return Ok(Some((TaskChange::Number, None)));
         }
@@ -190,8 +196,8 @@ fn first_change(checks: [(TaskChange, bool); 4]) -> Option<Change> {
     checks.into_iter().find(|(_, is_same)| !is_same).map(|(change, _)| (change, None))
 }
 
-/// Finds the first path that was added, removed or changed. Both lists are sorted.
-fn changed_input(new: &[InputFile], old: &[InputFile]) -> Option<Change> {
+/// Returns the entries that were added, changed or removed. All three lists are sorted by path.
+fn changed_inputs<'f>(new: &'f [InputFile], old: &'f [InputFile]) -> Vec<&'f TreeEntry> {
     // Where a file is stored makes no difference.
     let contents = |file: &InputFile| match file.entry.kind.clone() {
         EntryKind::File { digest, is_executable, .. } => {
@@ -199,12 +205,17 @@ fn changed_input(new: &[InputFile], old: &[InputFile]) -> Option<Change> {
         }
         other => other,
     };
-    let unchanged_count = new
-        .iter()
-        .zip(old)
-        .take_while(|(a, b)| (a.path(), a.is_writable, contents(a)) == (b.path(), b.is_writable, contents(b)))
-        .count();
-    // Where the lists diverge, the smaller path is the one that changed or that the other list lacks.
-    let path = [new, old].into_iter().filter_map(|files| files.get(unchanged_count)).map(InputFile::path).min()?;
-    Some((TaskChange::Input, Some(path.into())))
+    let is_among = |file: &InputFile, others: &[InputFile]| match manifest::named(others, file.path()) {
+        [] => false,
+        [other] if other.path() == file.path() => {
+            file.is_writable == other.is_writable && contents(file) == contents(other)
+        }
+        // Only an empty folder has an entry.
+        _ => file.entry.kind == EntryKind::Folder,
+    };
+    let mut changed = Vec::from_iter(new.iter().filter(|file| !is_among(file, old)).map(|file| &file.entry));
+    changed.extend(old.iter().filter(|file| !is_among(file, new)).map(|file| &file.entry));
+    changed.sort_by(|a, b| a.path.cmp(&b.path));
+    changed.dedup_by(|a, b| a.path == b.path);
+    changed
 }

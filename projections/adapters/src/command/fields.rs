@@ -1,6 +1,7 @@
 //! The fields of a `command` spec, and their limits.
 
 use super::options::TaskOptions;
+use super::{ClientPaths, PATH_BYTES_MAX, check_path};
 use crate::fields::{Entries, Field, Format, Kind, Type, between, list, optional, required, with_default};
 use alloc::boxed::Box;
 use alloc::vec;
@@ -50,6 +51,18 @@ fn text() -> Type {
 fn name() -> Type {
     let expected = "1 to 64 letters, digits and underscores, not starting with a digit";
     formatted(expected, "learning_rate", json!({"minLength": 1, "maxLength": NAME_BYTES_MAX}), is_name)
+}
+
+pub(crate) fn folder() -> Type {
+    let keywords = json!({"minLength": 1, "maxLength": PATH_BYTES_MAX});
+    formatted("`.` or a relative path without `..`", "project", keywords, |text| {
+        text == "." || check_path(text).is_ok()
+    })
+}
+
+pub(crate) fn placeholders() -> Field {
+    let description = "The manifest may have placeholders. Agents of release 0.2 then get none of the tasks.";
+    with_default("placeholders", Type::Boolean, false, description)
 }
 
 pub(crate) fn patterns() -> Type {
@@ -117,6 +130,8 @@ pub fn describe() -> Kind {
             false,
             "Each task gets a private, writable copy of its inputs, and everything that it creates or changes is an output.",
         ),
+        placeholders(),
+        ClientPaths::field(),
         with_default(
             "task_inputs",
             patterns(),

@@ -202,6 +202,30 @@ impl<'a> Grid<'a> {
     }
 }
 
+/// Returns the paths by which task inputs select any of the sorted `files`, each with whether all tasks name it.
+pub(super) fn named_paths(
+    spec: &Spec,
+    tables: &[Table],
+    files: &[InputFile],
+    blobs: &dyn Blobs,
+) -> Result<BTreeMap<String, bool>, Fault> {
+    let grid = Grid::new(&spec.each, tables, Table::columns);
+    let mut named = BTreeMap::new();
+    if files.is_empty() || !grid.is_bounded(&spec.task_inputs) {
+        return Ok(named);
+    }
+    for input in spec.task_inputs.iter().filter_map(|text| TaskInput::parse(text, &grid.names).ok()) {
+        for (_, path) in grid.paths(&input) {
+            blobs.ensure_wanted()?;
+            if !path.select(files).is_empty() {
+                // An input without parameters is the same for all tasks.
+                *named.entry(path.text).or_default() |= input.parameters().next().is_none();
+            }
+        }
+    }
+    Ok(named)
+}
+
 /// Merges the `trees` that earlier jobs provide. If the task inputs name any files in a tree, only those files are kept
 /// from it.
 ///
@@ -212,7 +236,6 @@ pub(super) fn select_provided(
     trees: Vec<Vec<TreeEntry>>,
     blobs: &dyn Blobs,
 ) -> Result<Vec<InputFile>, Fault> {
-    let grid = Grid::new(&spec.each, tables, Table::columns);
     let mut entries = Vec::new();
     for (tree_index, tree) in trees.into_iter().enumerate() {
         entries.extend(tree.into_iter().map(|entry| (InputFile::from(entry), tree_index)));
@@ -220,21 +243,7 @@ pub(super) fn select_provided(
     entries.sort_by(|(a, _), (b, _)| a.path().cmp(b.path()));
     // From here on, `trees[i]` is the index of the tree that `files[i]` came from.
     let (mut files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
-    // The paths that are named, each with whether all tasks name it.
-    let mut named: BTreeMap<String, bool> = BTreeMap::new();
-    let inputs = spec.task_inputs.iter().filter_map(|text| TaskInput::parse(text, &grid.names).ok());
-    for input in inputs {
-        if files.is_empty() || !grid.is_bounded(&spec.task_inputs) {
-            break;
-        }
-        for (_, path) in grid.paths(&input) {
-            blobs.ensure_wanted()?;
-            if !path.select(&files).is_empty() {
-                // An input without parameters is the same for all tasks.
-                *named.entry(path.text).or_default() |= input.parameters().next().is_none();
-            }
-        }
-    }
+    let named = named_paths(spec, tables, &files, blobs)?;
     super::links::copy_targets(&mut files, &trees, &named);
 
     // Returns whether all tasks name a path or one of its folders, or `None` if no task does.

@@ -2,7 +2,7 @@
 
 use super::path::below;
 use super::tree::{self, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TREE_FACTOR};
-use crate::faults::FileFault;
+use crate::faults::{FileFault, excerpt};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -29,7 +29,7 @@ impl From<TreeEntry> for InputFile {
     }
 }
 
-/// An [`InputFile`] in a manifest, which is a JSON array of these. `hub/docs/reference/files.md` describes the fields.
+/// An [`InputFile`] in a manifest, which is a JSON array of these. `hub/docs/reference/file-trees.md` describes the fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Listed {
@@ -63,6 +63,7 @@ enum ListedType {
     File,
     Folder,
     Link,
+    Placeholder,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -87,7 +88,12 @@ impl TryFrom<Listed> for Parsed {
             },
             (ListedType::Folder, None, None, None) => EntryKind::Folder,
             (ListedType::Link, None, None, Some(target)) => EntryKind::Link { target },
-            _ => return Err("a file has `digest` and `bytes`, a link has `target`, and a folder has none of them"),
+            (ListedType::Placeholder, None, Some(bytes), None) => EntryKind::Placeholder { bytes },
+            _ => {
+                return Err(
+                    "a file has `digest` and `bytes`, a placeholder `bytes`, a link `target`, and a folder none",
+                );
+            }
         };
         let entry = TreeEntry { path, kind, mtime_ns };
         Ok(Parsed(InputFile { entry, is_shared: listed.shared.unwrap_or(true), is_writable: listed.writable }))
@@ -106,6 +112,9 @@ impl From<&InputFile> for Listed {
             }
             EntryKind::Folder => Listed { r#type: ListedType::Folder, ..listed },
             EntryKind::Link { target } => Listed { r#type: ListedType::Link, target: Some(target), ..listed },
+            EntryKind::Placeholder { bytes } => {
+                Listed { r#type: ListedType::Placeholder, bytes: Some(bytes), ..listed }
+            }
         }
     }
 }
@@ -160,6 +169,17 @@ impl InputFile {
             "input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {blob_bytes}"
         );
         Err(FileFault::new(FailureCode::OutOfRange, detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
+    }
+}
+
+/// Checks that a manifest has placeholders only if its spec says so, because agents are matched by the spec alone.
+pub(crate) fn check_placeholders(files: &[InputFile], are_allowed: bool) -> Result<(), FileFault> {
+    match files.iter().find(|file| file.entry.is_placeholder()) {
+        Some(file) if !are_allowed => {
+            let detail = format!("the input `{}` is a placeholder", excerpt(file.path()));
+            Err(FileFault::new(FailureCode::BadManifest, detail, "set `placeholders` in the spec"))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -5,7 +5,9 @@
 //! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
 
 mod access;
+mod bundles;
 pub mod checkpoint;
+pub(crate) mod client;
 pub mod comparison;
 pub(crate) mod contents;
 pub(crate) mod fields;
@@ -36,6 +38,7 @@ pub mod variables;
 pub mod verify;
 
 pub use access::InputAccess;
+pub use client::{ClientFolder, ClientPaths};
 pub use contents::{CallHasher, CallSum, CallSums};
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_contract::adapter::{EntryKind, Parameter, Slice, TreeEntry};

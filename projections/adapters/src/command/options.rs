@@ -1,7 +1,7 @@
 //! The options of every job with tasks, be they commands or Python calls.
 
 use super::fields::{TASKS_MAX, formatted};
-use super::software::{Format, Software};
+use super::software::{Format, Software, Wheel};
 use crate::faults::Faults;
 use crate::fields::{Type, duration, list};
 use alloc::string::String;
@@ -18,6 +18,8 @@ pub const TIME_LIMIT_MAX: DurationMs = DurationMs(TIME_LIMIT_MS_MAX);
 const GRACE_PERIOD_MAX: DurationMs = DurationMs(600_000);
 /// Maximum of [`TaskOptions::log_limit_bytes`].
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
+/// Maximum number of [`TaskOptions::wheels`].
+const WHEELS_MAX: usize = 128;
 /// The memory of a task whose job requires none.
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 
@@ -55,6 +57,9 @@ crate::described! {
         image: Option<Software> = optional(Type::Object(Software::fields())),
         /// A conda environment, which comes before the agent's own software.
         conda: Option<Software> = optional(Type::Object(Software::fields())),
+        /// Wheels for some of the `packages`, which then have to include every dependency.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        wheels: Option<Vec<Wheel>> = optional(list(Type::Object(Wheel::fields()), 1..=WHEELS_MAX)),
         /// How much of a task's stdout, and stderr, is kept. The middle of a longer stream is omitted.
         log_limit_bytes: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
@@ -139,9 +144,10 @@ impl TaskOptions {
         self.conda.as_ref().map(|conda| (Format::Conda, conda))
     }
 
-    /// Returns the blobs of the image or conda environment, if there is one.
+    /// Returns the blobs of the image, the conda environment or the wheels.
     pub fn software_blobs(&self) -> impl Iterator<Item = Digest> {
-        self.software().into_iter().flat_map(|(_, software)| software.blobs())
+        let wheels = self.wheels.iter().flatten().map(|wheel| wheel.blob);
+        self.software().into_iter().flat_map(|(_, software)| software.blobs()).chain(wheels)
     }
 
     /// Returns the paths in a task's folder at which the volumes appear.

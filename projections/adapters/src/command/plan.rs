@@ -1,6 +1,6 @@
 //! Validates a job's files, and writes the one blob from which agents and the REST API learn about its tasks.
 //!
-//! The blob has each table's text followed by the offsets of its rows, and then the encoded program.
+//! The blob has each table's text followed by the offsets of its rows, then any [bundles], and last the encoded program.
 
 use super::fields::TASKS_MAX;
 use super::manifest::{self, FILES, InputFile};
@@ -9,7 +9,7 @@ use super::spec::{Axis, Spec};
 use super::table::{TABLE_BYTES_MAX, Table};
 use super::tasks::{Layout, PlanBody, PlanHead};
 use super::tree::{TREE_BYTES_MAX, TREE_FACTOR};
-use super::{Slice, TreeEntry, grid};
+use super::{Slice, TreeEntry, bundles, grid};
 use crate::canonical::{canonical, parse_checked};
 use crate::encoding::encode;
 use crate::faults::{Faults, FileFault};
@@ -90,6 +90,7 @@ impl Checked {
                 }
                 files.extend(selected);
             }
+            manifest::check_placeholders(&files, spec.placeholders)?;
             manifest::sorted(files)
         });
         let files = files.map_err(|fault| faults.add_file(INPUTS, fault)).ok();
@@ -167,9 +168,11 @@ pub fn plan(spec: &[u8], provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Re
         }
     })?;
     let tasks = checked.task_count();
-    let Checked { tables, files, mut layout } = checked;
+    let Checked { tables, mut files, mut layout } = checked;
+    let named = grid::named_paths(&spec, &tables, &files, blobs)?.into_keys().collect();
+    let bundles: Vec<u8> =
+        bundles::split(&mut files, &named, blobs)?.iter().flat_map(|bundle| encode(&bundle)).collect();
 
-    // One blob holds each table's text and row offsets, and then the program.
     let mut offset = 0;
     let extents = layout.extents.iter_mut().zip(&spec.each).filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
     for ((extent, _), table) in extents.zip(&tables) {
@@ -177,6 +180,7 @@ pub fn plan(spec: &[u8], provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Re
         extent.starts = offset + table.text.len() as u64;
         offset = extent.starts + 4 * table.starts.len() as u64;
     }
+    offset += bundles.len() as u64;
     let program = encode(&Stored { spec: canonical(&spec), layout: layout.clone(), files });
     let bytes = program.len() as u64;
     let parts = tables.iter().flat_map(|table| {
@@ -186,7 +190,7 @@ pub fn plan(spec: &[u8], provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Re
             .map(|part| part.iter().flat_map(|start| start.to_le_bytes()).collect::<Vec<u8>>());
         table.text.as_bytes().chunks(PART_BYTES).map(<[u8]>::to_vec).chain(starts)
     });
-    let (digest, _) = blobs.put(&mut parts.chain([program]).map(Ok))?;
+    let (digest, _) = blobs.put(&mut parts.chain([bundles, program]).map(Ok))?;
 
     let program = Slice { digest, offset, bytes };
     let head = PlanHead {

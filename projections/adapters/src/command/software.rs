@@ -38,6 +38,26 @@ crate::described! {
     }
 }
 
+crate::described! {
+    /// A wheel that the client has built, because its package has none on the index.
+    #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+    pub struct Wheel {
+        /// The requirement in `packages` that it satisfies, without its marker.
+        requirement: String = required(crate::python::fields::requirement()),
+        /// The file's name.
+        name: String = required(formatted("the name of a wheel", "a-1-py3-none-any.whl", json!({"maxLength": 255}), is_wheel_name)),
+        /// The file's contents.
+        blob: Digest = required(Type::Blob),
+    }
+}
+
+/// Returns whether `text` is a file name that an installer takes for a wheel, and for nothing else.
+pub fn is_wheel_name(text: &str) -> bool {
+    text.len() <= 255
+        && text.ends_with(".whl")
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-+!".contains(c))
+}
+
 fn name() -> Type {
     let accepts = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
     formatted(

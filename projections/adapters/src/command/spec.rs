@@ -1,7 +1,8 @@
 //! The spec of a command job, and the rules that can be checked without reading its files.
 
-use super::fields;
 use super::options::TaskOptions;
+use super::template::Template;
+use super::{ClientPaths, fields};
 use crate::faults::Faults;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -25,6 +26,11 @@ pub struct Spec {
     /// Whether the inputs are each task's private, writable copy, in which every change is an output.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub workdir: bool,
+    /// Whether the manifest may have placeholders.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub placeholders: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client: Option<ClientPaths>,
     pub task_inputs: Vec<String>,
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
@@ -97,6 +103,17 @@ impl Spec {
                 *text = super::template::escape_unknown(text);
             }
         }
+    }
+
+    /// Returns whether the command has GNU parallel's `{}`, and uses none of the parameters with these `names`.
+    pub fn has_only_empty_braces(&self, names: &[String]) -> bool {
+        let uses_parameter = |text: &String| {
+            let has_placeholder = |template: Template| template.sources().next().is_some();
+            text.contains("FORGE_PARAM_") || Template::parse(text, names).is_ok_and(has_placeholder)
+        };
+        !names.is_empty()
+            && self.argv.iter().any(|word| word.replace("{{", "").contains("{}"))
+            && !self.argv.iter().chain(self.env.values()).any(uses_parameter)
     }
 
     /// Returns the patterns of all outputs: the required ones, then stdout, then the optional ones.

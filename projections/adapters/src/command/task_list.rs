@@ -1,5 +1,6 @@
 //! The tasks of one plan as part of their job's table. An open job has a plan for each addition.
 
+use super::Pattern;
 use super::tasks::Tasks;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -76,9 +77,14 @@ impl TaskList {
         self.tasks.saved_paths(task, &self.own_values(values), &task.to_string(), outputs)
     }
 
+    /// Returns the patterns of a task's declared outputs.
+    pub fn output_patterns(&self, task: u32, values: &[String]) -> Vec<Pattern> {
+        self.tasks.output_patterns(task, self.own_values(values))
+    }
+
     /// Returns the paths of those of a task's `outputs` that match none of its patterns.
     pub fn undeclared_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
-        let patterns = self.tasks.output_patterns(task, self.own_values(values));
+        let patterns = self.output_patterns(task, values);
         let paths = outputs.iter().map(|output| &output.path);
         paths.filter(|path| !patterns.iter().any(|pattern| pattern.matches(path))).cloned().collect()
     }

@@ -202,6 +202,13 @@ impl Tasks {
         &self.layout.parameters
     }
 
+    /// Returns the size of the tables at the start of the job's blob.
+    pub(super) fn table_bytes(&self) -> u64 {
+        let mut axes = self.spec.each.iter().zip(&self.layout.extents);
+        let last = axes.rfind(|(axis, _)| matches!(axis, Axis::Table { .. }));
+        last.map_or(0, |(_, extent)| extent.starts + 4 * (extent.rows + 1))
+    }
+
     pub(super) fn names(&self) -> Vec<String> {
         self.parameters().iter().map(|parameter| parameter.name.clone()).collect()
     }

@@ -92,6 +92,7 @@ pub fn tree_digest<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>) -> Dige
         EntryKind::File { digest, .. } => format!("{path}\texecutable\t{digest}\n"),
         EntryKind::Folder => format!("{path}\tfolder\t\n"),
         EntryKind::Link { target } => format!("{path}\tlink\t{target}\n"),
+        EntryKind::Placeholder { bytes } => format!("{path}\tplaceholder\t{bytes}\n"),
     };
     Digest::of(entries.into_iter().map(line).collect::<String>().as_bytes())
 }

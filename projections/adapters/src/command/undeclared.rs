@@ -1,7 +1,6 @@
 //! The files that a command has written, but that match none of its outputs.
 //!
-//! They are discarded, and the task's result names them. Only a task that has failed keeps a few small ones, such as
-//! its own log.
+//! They are discarded, and the task's result names them.
 
 use super::{PATH_BYTES_MAX, TreeEntry, check_path};
 use crate::encoding;
@@ -12,12 +11,17 @@ use forge_contract::adapter::EntryKind;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of undeclared files that a failed task keeps.
-pub const KEPT_FILES_MAX: usize = 16;
+const KEPT_FILES_MAX: usize = 16;
 /// Maximum size of each undeclared file that a failed task keeps, and (below) of all of them together.
 const KEPT_FILE_BYTES_MAX: u64 = 1_000_000;
 const KEPT_BYTES_MAX: u64 = 4_000_000;
 /// Maximum number of [`Discarded::names`]. Together, they are no longer than one path may be.
 const NAMES_MAX: usize = 8;
+
+/// Starts the name of a discarded file that is in the task's home folder.
+pub const IN_HOME: &str = "~/";
+/// Starts the name of a discarded file that is elsewhere outside the folder in which the task runs.
+pub const OUTSIDE: &str = "…/";
 
 /// A bounded list of the files that a task has written and not kept, or that it has deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -64,9 +68,9 @@ impl Discarded {
     }
 }
 
-/// Counts the undeclared files that a failed task keeps. Its agent and the hub both apply these limits.
+/// Counts the undeclared files that an agent of release 0.2 uploads for a failed task.
 #[derive(Debug, Default)]
-pub struct Allowance {
+pub(super) struct Allowance {
     count: usize,
     bytes: u64,
 }

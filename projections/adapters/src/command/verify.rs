@@ -75,6 +75,7 @@ fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) 
 
 fn check_tree(entries: &[TreeEntry]) -> u32 {
     unless(entries.is_sorted_by_key(TreeEntry::path) && tree::check(entries, |entry| entry).is_ok(), CHECK_PATH)
+        | unless(!entries.iter().any(TreeEntry::is_placeholder), CHECK_DECODE)
 }
 
 /// Runs the checks that need no blobs. Output patterns are checked later, because they depend on the task's parameters,
@@ -95,7 +96,7 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
 ///
 /// If the task has succeeded, each of the first `required_count` patterns must match an output.
-/// `keeps_undeclared` returns whether the task may have [other small files](super::undeclared) if it has failed.
+/// `keeps_undeclared` returns whether the task may have [other small files](Allowance) if it has failed.
 /// A task that `has_workdir` may have any output.
 pub(crate) fn check_blobs(
     result: &[u8],

@@ -1,8 +1,8 @@
 //! The fields of a `python` spec, and their limits.
 
 use super::source::{INLINE_BYTES_MAX, is_inline};
-use crate::command::fields::{self as command, formatted};
-use crate::command::{PATH_BYTES_MAX, TaskOptions, check_path};
+use crate::command::fields::{self as command, folder, formatted};
+use crate::command::{ClientPaths, TaskOptions};
 use crate::fields::{Kind, Type, list, optional, required, with_default};
 use alloc::vec;
 use serde_json::json;
@@ -62,7 +62,7 @@ pub(crate) fn packages() -> Type {
     list(requirement(), 0..=PACKAGES_MAX)
 }
 
-fn requirement() -> Type {
+pub(crate) fn requirement() -> Type {
     let expected = "a package name with optional extras, versions and markers, and not an option, a path or a URL";
     formatted(expected, "numpy==2.1.3", json!({"minLength": 1, "maxLength": REQUIREMENT_BYTES_MAX}), is_requirement)
 }
@@ -72,13 +72,6 @@ fn source() -> Type {
     let base64 = formatted("padded base64 for at most 8 KiB; upload more as a blob", "gAVOLg==", keywords, is_inline);
     let inline = required("base64", base64, "The bytes themselves, if there are at most 8 KiB.");
     Type::AnyOf(vec![Type::Blob, Type::Object(vec![inline])])
-}
-
-fn folder() -> Type {
-    let keywords = json!({"minLength": 1, "maxLength": PATH_BYTES_MAX});
-    formatted("`.` or a relative path without `..`", "project", keywords, |text| {
-        text == "." || check_path(text).is_ok()
-    })
 }
 
 fn job() -> Type {
@@ -108,13 +101,20 @@ pub fn describe() -> Kind {
         optional(
             "modules",
             Type::Blob,
-            "A JSON manifest of modules and input files. Their folder is the working directory, and comes first on `sys.path`.",
+            "A JSON manifest of modules and input files. Their folder comes first on `sys.path`.",
         ),
         optional(
             "workdir",
             folder(),
             "The folder within `modules`, or `.`, in which calls run. Each worker has a writable copy, and whatever a call creates or changes there is an output. It requires a `batch_size` of 1.",
         ),
+        optional(
+            "cwd",
+            folder(),
+            "The folder within `modules` in which calls run if there is no `workdir`. By default, that is its root.",
+        ),
+        command::placeholders(),
+        ClientPaths::field(),
         required("function", source(), "A pickle of a callable that takes one argument."),
         required("items", source(), "The pickled argument of each call, after an index."),
         with_default(

@@ -44,6 +44,9 @@ use serde_json::Value;
 pub const KIND: &str = "python";
 /// The software that an agent declares if it can build an environment with a job's `packages`.
 pub const UV: &str = "uv";
+/// Ends the requirement for a package that must not be installed even as a dependency, because the client sends it.
+/// An override with this marker is uv's idiom for removing a dependency.
+pub const EXCLUDED_MARKER: &str = "; sys_platform == 'never'";
 /// Every agent can read [`Payload::argument_parts`], but a stage that was planned in format 2 may demand this feature.
 pub const ARGUMENT_PARTS: &str = "python.argument_parts";
 /// Maximum size of a task's value, which is the records of all its calls. The project's blob quota applies as well.
@@ -276,6 +279,7 @@ impl TaskAdapter for Python {
             let prefix = spec.workdir_prefix();
             spec.options
                 .check_outside_volumes(files.iter().filter_map(|file| file.path().strip_prefix(prefix.as_str())))?;
+            command::manifest::check_placeholders(&files, spec.placeholders)?;
             files.iter().try_for_each(|file| file.check_blob(blobs))
         });
         let mut faults = Vec::new();

@@ -1,7 +1,7 @@
 //! The spec of a Python job.
 
 use super::source::Source;
-use crate::command::{self, InputFile, Pattern, TaskOptions, Tasks, manifest};
+use crate::command::{self, ClientPaths, InputFile, Pattern, TaskOptions, Tasks, manifest};
 use crate::faults::FileFault;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -23,6 +23,14 @@ pub struct Spec {
     /// The folder within `modules`, or `.`, whose changes are the outputs of each call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workdir: Option<String>,
+    /// The folder within `modules` in which calls run if there is no `workdir`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cwd: Option<String>,
+    /// Whether the manifest may have placeholders.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub placeholders: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client: Option<ClientPaths>,
     pub function: Source,
     pub items: Source,
     /// The most calls that may share a lease.
@@ -53,6 +61,8 @@ impl Spec {
         command::Spec {
             env: self.env.clone(),
             workdir: self.workdir.is_some(),
+            placeholders: self.placeholders,
+            client: self.client.clone(),
             seed: self.seed,
             options: self.options.clone(),
             outputs: self.outputs.clone(),
@@ -74,9 +84,14 @@ impl Spec {
         self.workdir.is_some() || !self.outputs.is_empty() || !self.optional_outputs.is_empty()
     }
 
+    /// Returns the folder within `modules` in which calls run, if the spec names one.
+    pub fn folder(&self) -> Option<&str> {
+        self.workdir.as_deref().or(self.cwd.as_deref())
+    }
+
     /// Returns what the paths in `modules` start with if they are in the folder in which calls run.
     pub fn workdir_prefix(&self) -> String {
-        match self.workdir.as_deref() {
+        match self.folder() {
             None | Some(".") => String::new(),
             Some(folder) => alloc::format!("{folder}/"),
         }

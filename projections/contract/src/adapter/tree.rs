@@ -25,7 +25,7 @@ pub struct TreeEntry {
     pub mtime_ns: Option<i64>,
 }
 
-/// Whether an entry of a tree is a file, a folder or a link.
+/// What an entry of a tree is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EntryKind {
     File {
@@ -39,6 +39,10 @@ pub enum EntryKind {
     Link {
         /// Relative to the link's folder, and inside the tree.
         target: String,
+    },
+    /// An input file that was not sent. Tasks can list it, but cannot read it.
+    Placeholder {
+        bytes: u64,
     },
 }
 
@@ -65,6 +69,11 @@ impl TreeEntry {
             EntryKind::File { stored, .. } if stored.bytes > 0 => Some(stored),
             _ => None,
         }
+    }
+
+    /// Returns whether the entry stands in for a file that was not sent.
+    pub fn is_placeholder(&self) -> bool {
+        matches!(self.kind, EntryKind::Placeholder { .. })
     }
 
     /// Returns the size of a file, and 0 for anything else.

@@ -1,11 +1,11 @@
-//! Names the remedy if a task may have failed because its sandbox has no namespaces.
+//! Names the remedy if a task may have failed because of what its sandbox lacks.
 //!
 //! Landlock can give a task neither a `/dev/shm` of its own, nor `chmod` for just its own files. Allowing them would expose
 //! the shared memory and the files of the agent's user.
 
 use crate::attempt::{Logs, Stream};
-use crate::runner::Isolation;
-use forge_adapters::command::Outcome;
+use crate::runner::{Isolation, Workspace};
+use forge_adapters::command::{ClientPaths, EntryKind, InputFile, Outcome};
 use forge_contract::adapter::Fault;
 
 /// How much of the end of stderr is searched.
@@ -26,14 +26,57 @@ pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(
         _ => return Ok(()),
     };
 
+    let text = error_text(outcome, logs)?;
+    if denials.iter().any(|denial| text.contains(denial)) {
+        logs.of(Stream::Stderr).append(note.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Adds a note to the stderr of a task whose error names one of the client's folders that its sandbox does not have.
+pub fn explain_paths(
+    wanted: Option<&ClientPaths>,
+    workspace: &Workspace,
+    outcome: &Outcome,
+    logs: &Logs,
+) -> Result<(), Fault> {
+    let Some(wanted) = wanted.filter(|_| !outcome.is_success()) else { return Ok(()) };
+    let text = error_text(outcome, logs)?;
+    // A call's own copy has the client's path at the end of a longer one.
+    let is_named = |path: &str| text.match_indices(path).any(|(at, _)| !text[..at].ends_with(char::is_alphanumeric));
+    let mut lacking = wanted.folders.iter().filter(|folder| !workspace.client_paths().folders.contains(folder));
+    let Some(folder) = lacking.find(|folder| is_named(&format!("{}/", folder.path))) else { return Ok(()) };
+    let reason = if workspace.isolation().has_namespaces() {
+        "that path overlaps with the system, the job's software or a volume"
+    } else {
+        "its sandbox has no namespaces"
+    };
+    let note =
+        format!("forge: this agent cannot show your folder at {}, because {reason}; use relative paths\n", folder.path);
+    logs.of(Stream::Stderr).append(note.as_bytes())
+}
+
+/// Tells a task that runs as root that its placeholders are not regular files.
+pub fn note_placeholders(inputs: &[InputFile], workspace: &Workspace, logs: &Logs) -> Result<(), Fault> {
+    if workspace.ignores_permissions()
+        && let Some(file) = inputs.iter().find(|file| matches!(file.entry.kind, EntryKind::Placeholder { bytes: 1.. }))
+    {
+        let name = file.path().strip_prefix(&workspace.prefix).unwrap_or(file.path());
+        let note = format!(
+            "forge: tasks run as root here, so files that were not sent, such as `{name}`, look like broken links\n"
+        );
+        logs.of(Stream::Stderr).append(note.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Returns the end of a task's stderr, and its exception.
+fn error_text(outcome: &Outcome, logs: &Logs) -> Result<String, Fault> {
     let stderr = logs.of(Stream::Stderr);
     let tail = stderr.read(stderr.written().saturating_sub(TAIL_BYTES))?;
     let mut text = String::from_utf8_lossy(&tail.bytes).into_owned();
     if let Outcome::Raised(exception) = outcome {
         text += exception;
     }
-    if denials.iter().any(|denial| text.contains(denial)) {
-        stderr.append(note.as_bytes())?;
-    }
-    Ok(())
+    Ok(text)
 }

@@ -132,11 +132,13 @@ impl Commands {
             workspace.fill_workdir(program.shared_inputs(), host)?;
             return Ok(workspace);
         }
-        let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);
+        let mut access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);
+        access.client = program.spec().client.clone().unwrap_or_default();
         let inputs = SharedInputs {
             files: program.shared_inputs(),
             writable_folders: &key.writable_folders,
-            workdir: if program.spec().workdir { Some("") } else { None },
+            prefix: "",
+            is_workdir: program.spec().workdir,
         };
         self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
     }
@@ -265,6 +267,7 @@ impl Executor for Commands {
         );
         process.stdout.clone_from(&invocation.stdout);
         let logs = attempt_of(host)?.capture(options.log_limit_bytes);
+        denials::note_placeholders(program.shared_inputs(), &workspace, &logs)?;
         attempt_of(host)?.commit_to_start()?;
         attempt_of(host)?.start();
         let grace_period = limits.grace_period;
@@ -285,15 +288,8 @@ impl Executor for Commands {
             && !matches!(result.outcome, Outcome::Interrupted | Outcome::Checkpointed(_))
         {
             undeclared::hide_secrets(&mut result.outcome, &secrets);
-            result.discarded = undeclared::keep_or_discard(
-                &workspace,
-                program.spec(),
-                &invocation,
-                &result.outcome,
-                &secrets,
-                attempt_of(host)?.is_verified(),
-                &mut found_outputs,
-            );
+            result.discarded = undeclared::discarded(&workspace, &invocation, &secrets, &found_outputs);
+            denials::explain_paths(program.spec().client.as_ref(), &workspace, &result.outcome, &logs)?;
         }
         let (files, workspace) = outputs::open(found_outputs, workspace)?;
         attempt_of(host)?.attach(files);

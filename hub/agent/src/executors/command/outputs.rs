@@ -2,7 +2,7 @@
 
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::workdir::Workdir;
-use crate::runner::{Workspace, parents, tree};
+use crate::runner::{Workspace, parents, staging, tree};
 use forge_adapters::command::{
     EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
     TreeEntry, check_path, resolve_link,
@@ -43,18 +43,19 @@ const TASK_ERRORS: [Errno; 8] = [
 pub struct Found {
     pub entry: TreeEntry,
     pub source: Option<String>,
-    /// See [`OutputFile::is_declared`].
-    pub is_declared: bool,
 }
 
 impl Found {
     /// Describes the regular file at `source` as the output `path`.
-    pub(super) fn file(workspace: &Workspace, path: &str, source: String) -> io::Result<Found> {
+    fn file(workspace: &Workspace, path: &str, source: String) -> io::Result<Found> {
         let metadata = workspace.open_file(&source)?.metadata()?;
+        if staging::is_placeholder(&metadata) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         let stored = Slice { bytes: metadata.len(), ..Slice::default() };
         let kind = EntryKind::File { digest: Digest::default(), is_executable: metadata.mode() & 0o100 != 0, stored };
         let mtime_ns = TreeEntry::mtime_ns_of(metadata.mtime(), metadata.mtime_nsec());
-        Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source), is_declared: true })
+        Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source) })
     }
 }
 
@@ -159,7 +160,7 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
 
     // If there are too many files to hold open, they stay in the workspace until they are uploaded.
     let opens_later = outputs.len() > OPEN_MAX;
-    let open = |Found { entry, source, is_declared }| {
+    let open = |Found { entry, source }| {
         let contents = match (source, entry.bytes()) {
             (Some(path), bytes) if opens_later => Contents::Closed { folder: folder.clone(), path, bytes },
             (Some(path), bytes) if bytes > READ_BYTES_MAX => {
@@ -173,7 +174,7 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
                 Contents::Bytes(contents)
             }
         };
-        Ok(OutputFile { entry, contents, is_declared })
+        Ok(OutputFile { entry, contents })
     };
     let files: io::Result<_> = outputs.into_iter().map(open).collect();
     let files =
@@ -257,12 +258,12 @@ impl<'a> Search<'a> {
 
     /// Returns where an output's path is in the workspace.
     fn source(&self, path: &str) -> String {
-        format!("{}{path}", self.workspace.workdir().map_or("", Workdir::prefix))
+        format!("{}{path}", self.workspace.prefix)
     }
 
     /// Records the matches in a folder, and adds the subfolders that may have more to `pending`.
     fn visit(&mut self, parent: &str, pending: &mut Vec<String>) -> io::Result<()> {
-        let folder = self.workspace.open_folder(parent)?;
+        let folder = self.workspace.open_folder(&self.source(parent))?;
         let patterns = self.patterns;
         let literals = || patterns.iter().filter(|pattern| !pattern.is_glob()).map(Pattern::as_str);
         for name in tree::names(&folder)? {
@@ -275,7 +276,7 @@ impl<'a> Search<'a> {
             let (kind, identity) = tree::inspect(&folder, &name)?;
             // Skip the task's input files unless a pattern names one exactly. An output pattern such as `*.csv` should
             // match only the files that the task has written.
-            if self.workspace.is_input(&path, identity) && !literals().any(|literal| literal == path) {
+            if self.workspace.is_input(&self.source(&path), identity) && !literals().any(|literal| literal == path) {
                 continue;
             }
             let is_named_safely = name.to_str().is_some() && check_path(&path).is_ok();
@@ -302,9 +303,8 @@ impl<'a> Search<'a> {
 
     /// Describes the entry at `path` as an output. Fails with `PermissionDenied` if it cannot be kept.
     fn describe(&self, path: &str, kind: FileType) -> io::Result<Found> {
-        let without_contents = |kind| {
-            Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None, is_declared: true })
-        };
+        let without_contents =
+            |kind| Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None });
         match kind {
             FileType::Directory => without_contents(EntryKind::Folder),
             FileType::Symlink => {
@@ -343,9 +343,10 @@ impl<'a> Search<'a> {
         };
         let target = readlinkat(folder, name, Vec::new()).ok().and_then(|target| target.into_string().ok());
         let Some(mut target) = target else { return Ok(None) };
-        let [work, ..] = self.workspace.directories();
         // An absolute target within the working directory is made relative to the link.
-        if let Some(inside) = target.strip_prefix(&format!("{work}/{}", self.source(""))) {
+        if let Some(located) = self.workspace.locate(&target)
+            && let Some(inside) = located.strip_prefix(&self.workspace.prefix)
+        {
             let sibling = inside.strip_prefix(&format!("{parent}/")).map(String::from);
             target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);
         }

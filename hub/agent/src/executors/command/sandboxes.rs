@@ -146,8 +146,9 @@ impl Sandboxes {
         let mut provided = self.provide(&spec.options, host)?;
         if let Some(packages) = spec.packages.as_deref() {
             let project = super::attempt_of(host)?.placement().project;
+            let wheels = spec.options.wheels.as_deref().unwrap_or_default();
             provided.interpreter =
-                Some(self.interpreters.get(project, spec.python.as_deref(), Some(packages), host)?);
+                Some(self.interpreters.get(project, spec.python.as_deref(), Some(packages), wheels, host)?);
         }
         Ok(provided)
     }

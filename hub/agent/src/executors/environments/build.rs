@@ -134,7 +134,7 @@ impl Builder {
         let files = archives.into_iter().map(file).collect::<Result<Vec<InputFile>, Stop>>()?;
         let space = InputSpace::new(self.bytes_max);
         space.check(files.iter()).map_err(|_| failed(&self.too_large()))?;
-        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), workdir: None };
+        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), prefix: "", is_workdir: false };
         let folder = self.data.join(disk::SCRATCH_FOLDER);
         let access = Access { is_installer: true, ..access };
         let workspace = Workspace::new(&self.sandbox, &folder, &space, limits, access, inputs, host)?;

@@ -41,7 +41,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Recipe {
     Wheels {
-        /// A digest of the interpreter's path and stamp, and of the settings that choose the index.
+        /// A digest of the interpreter's path and stamp, the settings that choose the index, and the client's wheels.
         tools: Digest,
         /// Sorted and unique.
         packages: Vec<String>,

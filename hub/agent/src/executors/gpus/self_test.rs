@@ -134,7 +134,7 @@ fn run_inside(
             .concat();
     let access = Access { readable, devices: gpus.devices(), ..Access::default() };
     let limits = Limits::new(Resources::NONE, TIME_MAX);
-    let inputs = SharedInputs { files: &[], writable_folders: &BTreeSet::new(), workdir: None };
+    let inputs = SharedInputs { files: &[], writable_folders: &BTreeSet::new(), prefix: "", is_workdir: false };
     let mut workspace = Workspace::new(sandbox, scratch, &InputSpace::new(0), limits, access, inputs, &mut Bare)?;
     let mut output = Output(Vec::new());
     Ok(match workspace.run(Action::Exec(program), &mut output)?.end {

@@ -15,7 +15,7 @@ use super::records::{MEMORY_BYTES_MAX, Records};
 use super::request::{Cutoff, Request};
 use crate::attempt::Identity;
 use crate::attempt::{Contents, Stream};
-use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
+use crate::executors::command::{Capture, attempt_of, denials, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Observer, Usage};
 use forge_adapters::command::undeclared::Discarded;
@@ -152,6 +152,7 @@ impl<'a> Batch<'a> {
         }
         let is_clean = !self.spec.has_outputs() || self.collect(&mut process)?;
         self.report_discarded(&mut process);
+        denials::explain_paths(self.spec.client.as_ref(), &process.worker.workspace, &self.outcome, self.capture.logs)?;
         if process.is_idle && is_clean { Ok(Some(process)) } else { Ok(None) }
     }
 
@@ -240,11 +241,10 @@ impl<'a> Batch<'a> {
 
     /// Tells a job, once for each worker, that it writes files which are not outputs.
     fn report_discarded(&mut self, process: &mut Process) {
-        // `process.files` lists the files from before the job's first call. It is `None` once the job has been told.
         let Some(before) = &process.files else { return };
-        let after = files::list(&process.worker.workspace);
-        let written = after.difference(before).map(|(path, ..)| path);
-        for path in written.filter(|path| process.collected.binary_search(path).is_err()) {
+        let after =
+            process.worker.workspace.written_files(|path| self.patterns.iter().any(|output| output.matches(path)));
+        for (path, _) in after.iter().filter(|&(path, version)| before.get(path) != Some(version)) {
             self.discard(path);
         }
         if !self.discarded.is_empty() {
@@ -272,8 +272,8 @@ impl<'a> Batch<'a> {
     /// Sends the remaining calls to a worker, and receives the record of each.
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
         process.worker.workspace.track_changes()?;
-        if self.spec.workdir.is_none() && process.job.is_none_or(|(job, _)| job != self.lease.job) {
-            process.files = Some(files::list(&process.worker.workspace));
+        if process.job.is_none_or(|(job, _)| job != self.lease.job) {
+            process.files = Some(process.worker.workspace.written_files(|_| false));
         }
         let worker_calls_left = self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls;
         self.calls.truncate(worker_calls_left as usize);
@@ -301,7 +301,7 @@ impl<'a> Batch<'a> {
             memory_bytes: self.capture.host.resources().memory_bytes,
             disk_bytes: self.disk_bytes,
             scratch,
-            workdir: self.spec.workdir.clone(),
+            workdir: self.spec.folder().map(String::from),
             collected: std::mem::take(&mut process.collected),
             folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
             variables: self.identity.clone(),

@@ -1,4 +1,4 @@
-//! The files that calls write: their outputs, and the others, which are lost with the worker.
+//! Copies the output files of calls.
 //!
 //! Unlike a command, a worker is still alive when its files are collected. So they are copied, and it is the worker that
 //! deletes them, within its sandbox.
@@ -7,26 +7,14 @@ use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::executors::command::outputs::{self, Found};
 use crate::machine::disk;
 use crate::runner::Workspace;
-use forge_adapters::command::{Outcome, Pattern};
+use forge_adapters::command::Outcome;
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
-
-/// The path, the size and the modification time of each file that is not an input.
-pub type Listing = BTreeSet<(String, u64, Option<i64>)>;
-
-/// Lists the files that calls have written. The list is only used for a warning, so an unreadable folder counts as
-/// empty.
-pub fn list(workspace: &Workspace) -> Listing {
-    let (found, _) = outputs::collect(workspace, &[Pattern::new("**")], &[]).unwrap_or_default();
-    let files = found.into_iter().filter(|found| found.source.is_some() && !found.entry.path.ends_with(".pyc"));
-    files.map(|Found { entry, .. }| (entry.path.clone(), entry.bytes(), entry.mtime_ns)).collect()
-}
 
 impl KeptFolder for TempDir {
     fn open(&self, path: &str) -> io::Result<File> {
@@ -48,7 +36,7 @@ pub fn copy(
     let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;
     let folder = Arc::new(folder);
     let mut files = Vec::new();
-    for Found { entry, source, is_declared } in found {
+    for Found { entry, source } in found {
         // The copies are simply numbered. `entry` keeps the real path.
         let path = files.len().to_string();
         let bytes = entry.bytes();
@@ -65,11 +53,7 @@ pub fn copy(
                 return Ok(Err(Outcome::UnsafeOutput(entry.path)));
             }
         }
-        files.push(OutputFile {
-            entry,
-            is_declared,
-            contents: Contents::Closed { folder: folder.clone(), path, bytes },
-        });
+        files.push(OutputFile { entry, contents: Contents::Closed { folder: folder.clone(), path, bytes } });
     }
     Ok(Ok(files))
 }

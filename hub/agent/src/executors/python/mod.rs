@@ -11,13 +11,13 @@ mod records;
 mod request;
 mod warm;
 
-use super::command::{Capture, Commands, Sandboxes, attempt_of, writable_folders};
+use super::command::{Capture, Commands, Sandboxes, attempt_of, denials, writable_folders};
 use super::{Executor, TaskConfig};
 use crate::attempt::{Contents, Placement};
 use crate::blobs::ShardBlobs;
-use crate::runner::{Isolation, SharedInputs, Worker};
+use crate::runner::{Isolation, SharedInputs, Worker, parents};
 use batch::Batch;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, Pattern, TaskValue};
+use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
 use forge_adapters::python::{self, Payload, Spec};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
@@ -82,6 +82,7 @@ impl Calls {
                 placement.project,
                 Some(&spec.python),
                 spec.packages.as_deref(),
+                spec.options.wheels.as_deref().unwrap_or_default(),
                 capture.host,
             )?,
         };
@@ -92,10 +93,16 @@ impl Calls {
 
         let mut access = sandboxes.access(None, gpus.devices(), &provided);
         access.maps_blobs = true;
-        let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
+        access.client = spec.client.clone().unwrap_or_default();
         let prefix = spec.workdir_prefix();
-        let workdir = if spec.workdir.is_some() { Some(prefix.as_str()) } else { None };
-        let inputs = SharedInputs { files: &files, writable_folders: &writable, workdir };
+        // A call can add files to the folders of its outputs and to those of writable entries.
+        let mut written =
+            Vec::from_iter(spec.output_patterns(lease.shard).iter().map(|output| format!("{prefix}{output}")));
+        written.extend(files.iter().filter(|file| file.is_writable).map(|file| file.entry.path.clone()));
+        let mut writable = writable_folders(&files, written.iter().map(String::as_str));
+        writable.extend(parents(&prefix).map(String::from));
+        let is_workdir = spec.workdir.is_some();
+        let inputs = SharedInputs { files: &files, writable_folders: &writable, prefix: &prefix, is_workdir };
         // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of
         // them.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
@@ -105,6 +112,7 @@ impl Calls {
             limits.disk_bytes = None;
         }
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
+        denials::note_placeholders(&files, &workspace, capture.logs)?;
 
         let mut variables = attempt_of(capture.host)?.reproducibility_variables();
         variables.extend(spec.env.clone());
@@ -188,7 +196,7 @@ impl Executor for Calls {
         }
         let (mut result, records, sums) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;
-        super::command::denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
+        denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
         match records {
             Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {
                 result.value = Some(TaskValue::Inline(bytes));

@@ -63,7 +63,7 @@ pub struct Process {
     /// The outputs of the worker's last call, which it deletes before the next call.
     pub collected: Vec<String>,
     /// The worker's files when the job began. `None` once the job has been told that undeclared files are discarded.
-    pub files: Option<super::files::Listing>,
+    pub files: Option<crate::runner::Written>,
     /// Whether the worker has finished a batch, and is waiting for the next.
     pub is_idle: bool,
     /// When the worker will be killed. Set once it has been asked to exit.

@@ -17,7 +17,7 @@ pub struct Request {
     pub disk_bytes: u64,
     /// A folder for temporary files.
     pub scratch: String,
-    /// The folder in which the calls run, if it is a writable copy.
+    /// The folder in which the calls run, if the spec names one.
     pub workdir: Option<String>,
     /// The outputs of the previous call, which the worker deletes before it creates `folders` for the next outputs.
     pub collected: Vec<String>,

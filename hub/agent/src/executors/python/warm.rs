@@ -53,7 +53,7 @@ impl WorkerKey {
         owner(self) == owner(other)
             && self.is_verified == other.is_verified
             && a.worker_group == b.worker_group
-            && a.workdir == b.workdir
+            && (&a.workdir, &a.cwd, &a.client, &a.options.wheels) == (&b.workdir, &b.cwd, &b.client, &b.options.wheels)
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)

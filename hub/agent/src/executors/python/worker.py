@@ -146,6 +146,7 @@ class Job:
         self.channel = channel
         self.work = work
         self.scratch = batch["scratch"]
+        self.own_folders = [work, self.scratch]
         self.memory_bytes = batch["memory_bytes"]
         self.disk_bytes = batch["disk_bytes"]
         self.is_verified = batch["is_verified"]
@@ -206,7 +207,7 @@ class Job:
                 raise pickle.PicklingError(f"cannot pickle the return value: {error}") from error
             return RETURNED, fields(value) if has_fields else None, parts
         except BaseException as error:
-            self.suspects_leftovers = may_be_due_to_leftovers(error, [self.work, self.scratch])
+            self.suspects_leftovers = may_be_due_to_leftovers(error, self.own_folders)
             return RAISED, *describe(error, self)
 
 

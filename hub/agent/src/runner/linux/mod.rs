@@ -113,6 +113,9 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     if isolation.has_landlock() && enforce()? == RulesetStatus::NotEnforced {
         return Err(io::Error::other("the kernel does not support Landlock"));
     }
+    if let Some(commands) = profile.commands.as_ref().filter(|_| isolation.has_namespaces()) {
+        std::env::set_current_dir(commands.start_folder()).context("enter the client's folder")?;
+    }
     drop_privileges(is_root)?;
     // A change of user clears the death signal, so it is set afterwards.
     adopt_task()?;
@@ -265,6 +268,8 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
             writable.extend(SHARED_FOLDERS.map(String::from));
         }
     }
+    let client_folders = profile.commands.iter().flat_map(|commands| &commands.client.folders);
+    writable.extend(client_folders.map(|folder| folder.path.clone()));
     for mount in profile.mounts() {
         let path = if has_private_root { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }

@@ -3,12 +3,15 @@
 use super::{SHARED_MEMORY, devices};
 use crate::runner::listing::if_reachable;
 use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, Mount, NOBODY, Profile, TMP, USER, WORK};
-use rustix::fs::{StatVfsMountFlags, statvfs};
+use crate::runner::tree;
+use forge_adapters::command::{ClientFolder, ClientPaths};
+use rustix::fs::{CWD, StatVfsMountFlags, statvfs};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change, mount_remount, unmount,
 };
 use rustix::process::{getegid, geteuid};
 use std::ffi::{CString, OsString};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -105,6 +108,7 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
         let protect = || bind(copy, &path).and_then(|()| make_read_only(&path));
         protect().context(&format!("mount the input `{input}`"))?;
     }
+    add_client_paths(&commands.client)?;
 
     // To tmpfs, a size of 0 means no limit.
     let options = format!("mode=1777,size={},nr_inodes={SHARED_MEMORY_FILES_MAX}", memory_bytes.unwrap_or(0));
@@ -115,12 +119,28 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
     // Write a minimal `/etc/passwd` and `/etc/group`, so that programs can look up their user. The machine's own files
     // may not list that user, who often comes from a directory service such as LDAP.
     let (user, group) = if geteuid().is_root() { (NOBODY, NOBODY) } else { (geteuid().as_raw(), getegid().as_raw()) };
-    let users = format!("{USER}:x:{user}:{group}::{MOUNTED_BASE}/{HOME}:/bin/sh\nroot:x:0:0::/root:/bin/sh\n");
+    let home = commands.home();
+    let users = format!("{USER}:x:{user}:{group}::{home}:/bin/sh\nroot:x:0:0::/root:/bin/sh\n");
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     fs::create_dir_all(inside("/etc"))?;
     fs::write(inside("/etc/passwd"), users)?;
     fs::write(inside("/etc/group"), format!("{USER}:x:{group}:\nroot:x:0:\n"))?;
     fs::write(inside("/etc/hosts"), format!("127.0.0.1 localhost {}\n::1 localhost\n", host.trim()))
+}
+
+/// Mounts the home folder and the inputs again, at the paths that they have on the client.
+fn add_client_paths(client: &ClientPaths) -> io::Result<()> {
+    if let Some(home) = &client.home {
+        bind(HOME, &inside(home)).context(&format!("mount {home}"))?;
+    }
+    let work = inside(MOUNTED_BASE).join(WORK);
+    for ClientFolder { path, input } in &client.folders {
+        // A link could lead to a volume, which must keep its own restrictions.
+        if tree::open_folders(tree::open_folder(CWD, &work)?.as_fd(), input).is_ok() {
+            bind(work.join(input), &inside(path)).context(&format!("mount {path}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds the entries of a folder of an image that the same folder of the new root does not have yet.

@@ -24,7 +24,7 @@ impl Workspace {
         if protects_inputs(isolation) {
             let folder = self.path.parent().expect("a scratch directory is inside a folder");
             let has_write_bit = is_root() || isolation.has_namespaces();
-            self.shared_copies = SharedCopies::of(inputs.files, folder, has_write_bit, &self.space, host)?;
+            self.shared_copies = SharedCopies::of(inputs, folder, has_write_bit, &self.space, host)?;
         } else {
             staging::fetch(inputs.files.iter().map(|file| &file.entry), host)?;
         }
@@ -67,7 +67,9 @@ impl Workspace {
             let (kind, identity) = tree::inspect(&self.work, path)?;
             self.sealed_inputs.insert(path.into(), identity);
             // A symbolic link gets no read-only mount, because mounting would follow it and expose its target.
-            if kind == FileType::Symlink {
+            // Nor does a placeholder, so that a program can write its log over one.
+            let position = inputs.files.binary_search_by_key(&path, InputFile::path);
+            if kind == FileType::Symlink || position.is_ok_and(|at| inputs.files[at].entry.is_placeholder()) {
                 continue;
             }
             self.profile.input_inodes.insert(identity.inode);

@@ -72,7 +72,6 @@ impl Finished {
     /// Returns whether the task is small enough to share a pack.
     pub fn is_small(&self) -> bool {
         self.outputs.len() <= Outputs::INLINE_MAX
-            && self.outputs.iter().all(|output| output.is_declared)
             && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= SHARED_BYTES_MAX
     }
 
@@ -97,13 +96,6 @@ impl Finished {
             Err(fault) if is_refusal(&fault) => fault,
             uploaded => return uploaded,
         };
-        // Undeclared files must not make the task fail, so try again without them.
-        if self.outputs.iter().any(|output| !output.is_declared) {
-            for output in self.outputs.extract_if(.., |output| !output.is_declared) {
-                self.result.discarded.add(&output.entry.path);
-            }
-            return self.upload_alone();
-        }
         // The hub has refused the outputs, but the logs alone may still fit.
         self.outputs = Vec::new();
         self.value = None;

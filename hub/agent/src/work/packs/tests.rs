@@ -23,7 +23,7 @@ fn finished(blobs: ShardBlobs, shard: u32, stdout: &[u8], outputs: &[&[u8]]) -> 
         let mut file = tempfile::tempfile().expect("create a file");
         file.write_all(bytes).expect("write");
         let contents = Contents::File { file, bytes: bytes.len() as u64, digest: None };
-        OutputFile { entry: TreeEntry::of_blob(number.to_string(), Digest::default(), 0), contents, is_declared: true }
+        OutputFile { entry: TreeEntry::of_blob(number.to_string(), Digest::default(), 0), contents }
     };
     attempt.attach(outputs.iter().enumerate().map(output).collect());
     Finished::of(&attempt, &TaskResult::default().encode(), Instant::now()).expect("it is a task")

@@ -2,16 +2,19 @@
 
 use crate::arguments::flags::Flags;
 use crate::commands::run;
-use crate::jobs::{diagnosis, group, job_output, watch};
+use crate::jobs::save::{Existing, Save};
+use crate::jobs::{command_output, diagnosis, group, job_output, tasks, watch};
+use crate::remote::url::is_url;
 use crate::session::{Session, ids};
 use crate::submission::after::After;
 use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output::{self, to_json};
+use crate::terminal::output::{self, Format, to_json};
 use clap::Args;
 use forge_api::change::{ChangeRequest, RetryRequest};
 use forge_api::job::Job;
 use forge_client::{Body, Request};
 use serde_json::json;
+use std::path::Path;
 
 /// The job settings that can be changed after submission.
 pub type Changes = Flags<ChangeRequest>;
@@ -90,9 +93,26 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     }
     if !*detach {
         output::hint(session.global.format, &format!("submitted {}", job.id));
-        return watch::finish(session, &job.id).await;
+        return finish(session, &job.id).await;
     }
     job_output::print(session, &job);
     output::hint(session.global.format, &format!("follow its progress with `forge watch {}`", job.id));
     Ok(0)
+}
+
+/// Waits for a retry, and saves its files where its first run did, if this machine has that folder.
+async fn finish(session: &Session, id: &str) -> CommandResult {
+    let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let spec = command_output::spec(&job).unwrap_or_default();
+    let folder = spec.client.as_ref().and_then(|client| client.save.as_ref());
+    let Some(folder) = folder.filter(|folder| is_url(folder) || Path::new(folder).is_dir()) else {
+        return watch::finish(session, id).await;
+    };
+    let outputs = Vec::from_iter(spec.all_outputs().cloned());
+    let save = Save::new(folder.as_ref(), Existing::Replace(&outputs)).await?;
+    if session.global.format == Format::Id {
+        output::out(&format!("{id}\n"));
+    }
+    let job = watch::until_finished(session, id).await?;
+    tasks::finish(session, &job, Some(save)).await
 }

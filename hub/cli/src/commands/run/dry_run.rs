@@ -91,7 +91,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         .collect();
 
     let grid = job.parameters.grid();
-    let seed = options.seed.unwrap_or_default();
+    let seed = options.setting("seed").as_u64().unwrap_or_default();
     let argv =
         Vec::from_iter(job.body["spec"]["argv"].as_array().into_iter().flatten().filter_map(|word| word.as_str()));
     let command = |task| argv.iter().filter_map(|word| grid.expand(word, task, seed)).collect();

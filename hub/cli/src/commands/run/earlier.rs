@@ -7,9 +7,9 @@ use crate::jobs::tasks::{Pages, checkpoints};
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::submission::after::check_can_succeed;
-use crate::terminal::fail::Failure;
+use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::warn;
-use forge_adapters::command::{Axis, Pattern};
+use forge_adapters::command::{Axis, Pattern, WRITABLE};
 use forge_api::dependency::DependencyRequest;
 use forge_api::job::Job;
 use forge_api::task::{Task, TaskState};
@@ -31,6 +31,7 @@ pub struct Earlier {
 
 /// Splits `JOB:PATH`, unless it is a local path or a URL.
 pub fn reference(text: &str) -> Option<(&str, &str)> {
+    let text = text.strip_suffix(WRITABLE).unwrap_or(text);
     let (job, path) = text.split_once(':')?;
     let is_local = job.is_empty() || job.contains(['/', '{', '=', '*']) || super::inputs::exists(text);
     if is_local || path.starts_with('/') { None } else { Some((job, path)) }
@@ -41,7 +42,12 @@ impl Earlier {
     pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {
         let after = options.after.resolve(&session.client).await?.unwrap_or_default();
         let mut earlier = Earlier { after, ..Earlier::default() };
-        for (job, path) in options.inputs.iter().filter_map(|text| reference(text)) {
+        for text in &options.inputs {
+            let Some((job, path)) = reference(text) else { continue };
+            if text.ends_with(WRITABLE) {
+                let failure = Failure::usage(format!("`--input {text}`: the files of another job are read-only"));
+                return Err(failure.with_fix("copy it in the task, or use `--workdir`"));
+            }
             if path.is_empty() || path.contains(['*', '?']) {
                 let fix = format!(
                     "use `--after {job}=.` for all of its files, or `--each 'f=@{job}:{path}'` for a task per file"
@@ -71,17 +77,21 @@ impl Earlier {
             Some(name) if options.job.given["name"] == **name => {
                 earlier.reuse(previous_run(session, options, name).await?)
             }
-            Some(name) => {
-                let id = ids::JOB.find(&session.client, name).await?;
-                if !options.checkpoint.is_empty() {
-                    checkpoints::warn_if_passed_over(session, &id).await?;
+            Some(name) => match ids::JOB.find(&session.client, name).await {
+                // The same line works for the very first run.
+                Err(failure) if name == "last" && failure.exit == NOT_FOUND => {}
+                found => {
+                    let id = found?;
+                    if !options.checkpoint.is_empty() {
+                        checkpoints::warn_if_passed_over(session, &id).await?;
+                    }
+                    earlier.reuse(Some(id));
                 }
-                earlier.reuse(Some(id));
-            }
+            },
             None => {}
         }
         if let Some(reused) = earlier.after.iter_mut().find(|dependency| dependency.reuse.is_some()) {
-            reused.assume_unchanged = if options.assume_unchanged { Some(true) } else { None };
+            reused.assume_unchanged = if options.setting("assume_unchanged") == true { Some(true) } else { None };
         }
         if options.add_to.is_some() && !earlier.after.is_empty() {
             return Err(Failure::usage("added tasks cannot depend on another job")

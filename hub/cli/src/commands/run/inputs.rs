@@ -5,11 +5,11 @@ use crate::arguments::each;
 use crate::arguments::input_filter::{self, InputFilter, Reason};
 use crate::remote::url::{self, is_url};
 use crate::terminal::fail::Failure;
-use crate::terminal::output::shell_word;
+use crate::terminal::output::{list_paths, shell_word, warn};
 use bytes::Bytes;
-use forge_adapters::command::{Pattern, TREE_ENTRIES_MAX};
+use forge_adapters::command::{Pattern, TREE_ENTRIES_MAX, WRITABLE};
 use forge_adapters::command::{TreeEntry, resolve_link};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
@@ -29,6 +29,8 @@ pub enum Source {
     Folder,
     /// A symbolic link with this target.
     Link(String),
+    /// A file of this size that the user cannot read either.
+    Placeholder(u64),
 }
 
 pub struct Input {
@@ -49,6 +51,14 @@ pub struct Role {
 
 impl Role {
     pub const SHARED: Role = Role { is_shared: true, is_writable: false };
+
+    /// Splits the value of an `--input` from its `:rw`, if it has that.
+    pub fn split(text: &str) -> (String, Role) {
+        match text.strip_suffix(WRITABLE) {
+            Some(path) => (path.into(), Role { is_writable: true, ..Role::SHARED }),
+            None => (text.into(), Role::SHARED),
+        }
+    }
 }
 
 impl Input {
@@ -75,8 +85,8 @@ pub struct Inputs {
     top_folders: Vec<PathBuf>,
     /// The value of `--workdir`. An input in that folder has the same place in a task's folder.
     pub workdir: Option<PathBuf>,
-    /// Whether these are the contents of a working directory, which leaves out more than an input folder does.
-    is_workdir: bool,
+    /// The files and folders that the user has named, by their paths in a task's folder.
+    named: BTreeSet<String>,
 }
 
 impl Inputs {
@@ -124,8 +134,8 @@ impl Inputs {
         if !folder.is_dir() {
             return Err(Failure::usage(format!("`--workdir {}` is not a folder", folder.display())));
         }
-        let mut found = Inputs { is_workdir: true, ..Inputs::default() };
-        let walked = found.walk(&folder, "", "", Role::SHARED, &mut Vec::new());
+        let mut found = Inputs::default();
+        let walked = found.walk(&folder, "", "", Role::SHARED, &folder);
         // The walk fails in a huge folder, for which the check of the size has the better message.
         let unnamed = found.files.iter().filter(|(name, _)| !self.contains(name));
         workdir::check_size(&Vec::from_iter(unnamed.map(|(name, input)| (name.as_str(), input.bytes))))?;
@@ -158,7 +168,9 @@ impl Inputs {
         if name.is_empty() && !self.top_folders.iter().any(|folder| folder == local) {
             self.top_folders.push(local.into());
         }
-        self.walk(local, name, name, role, &mut Vec::new())
+        fs::File::open(local).map_err(|error| unreadable(local, &error))?;
+        self.named.insert(name.into());
+        self.walk(local, name, name, role, local)
     }
 
     /// Returns the local inputs in groups that must not share a pack.
@@ -184,6 +196,25 @@ impl Inputs {
         absent.map(|(reason, name)| (name.clone(), reason.name())).collect()
     }
 
+    /// Refuses names that suggest a secret, and warns of entries that cannot be sent. Call it after the last input.
+    pub fn check_left_out(&self) -> Result<(), Failure> {
+        let left_out_as = |wanted: Reason| {
+            let unnamed = self.left_out.iter().filter(|(reason, name)| *reason == wanted && !self.named.contains(name));
+            BTreeSet::from_iter(unnamed.map(|(_, name)| name.clone()))
+        };
+        let suspicious = left_out_as(Reason::Suspicious);
+        if !suspicious.is_empty() {
+            return Err(Failure::usage(format!("these files may hold secrets: {}", list_paths(&suspicious, 0)))
+                .with_fix(input_filter::NAME_OR_IGNORE)
+                .with_fix("or send one this time with `--input`"));
+        }
+        let unsupported = left_out_as(Reason::Unsupported);
+        if !unsupported.is_empty() {
+            warn(&format!("not sending {} ({})", list_paths(&unsupported, 0), Reason::Unsupported.name()));
+        }
+        Ok(())
+    }
+
     /// Adds what can be read from `pipe` as a shared file.
     pub fn add_pipe(&mut self, pipe: impl Read, label: &str, name: &str) -> Result<(), Failure> {
         let mut contents = Vec::new();
@@ -197,37 +228,20 @@ impl Inputs {
     }
 
     /// Adds `path` recursively. `root` is the name of the folder that the user has named or a link has led to.
-    /// `ancestors` has the device and inode of the folders above `path`.
-    fn walk(
-        &mut self,
-        path: &Path,
-        name: &str,
-        root: &str,
-        role: Role,
-        ancestors: &mut Vec<(u64, u64)>,
-    ) -> Result<(), Failure> {
+    /// `named` is the local path that the user has given.
+    fn walk(&mut self, path: &Path, name: &str, root: &str, role: Role, named: &Path) -> Result<(), Failure> {
         let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
         if metadata.is_file() {
             let bytes = metadata.len();
             let is_executable = metadata.mode() & 0o111 != 0;
             let mtime_ns = TreeEntry::mtime_ns_of(metadata.mtime(), metadata.mtime_nsec());
+            // A file without any permissions counts as unreadable even for root.
+            if metadata.mode() & 0o777 == 0 || !input_filter::is_readable(path) {
+                return self.insert(name, Input { mtime_ns, ..Input::new(Source::Placeholder(bytes), role) });
+            }
             return self
                 .insert(name, Input { source: Source::File(path.into()), bytes, is_executable, mtime_ns, role });
         }
-        let invalid = |why: &str| {
-            let fix = "remove it, or name only the files and folders that the program needs";
-            Failure::usage(format!("input `{}` {why}", path.display())).with_fix(fix)
-        };
-        let identity = (metadata.dev(), metadata.ino());
-        if !metadata.is_dir() {
-            return Err(invalid("is neither a file nor a folder"));
-        } else if ancestors.contains(&identity) {
-            return Err(invalid("links to a folder that contains it"));
-        }
-        // Go up one level for each folder that the walk has entered, which leads back to the one that the user named.
-        let named_folder = path.ancestors().nth(ancestors.len()).unwrap_or(path).join(".");
-        ancestors.push(identity);
-
         for entry in fs::read_dir(path).map_err(|error| unreadable(path, &error))? {
             let entry = entry.map_err(|error| unreadable(path, &error))?;
             let child = entry.file_name().to_string_lossy().into_owned();
@@ -238,25 +252,21 @@ impl Inputs {
             let is_inside = target.as_ref().is_some_and(|target| resolve_link(path_in_root, target).is_some());
             let stays_link = is_inside && !input_filter::is_annexed(&entry.path());
 
-            let mut reason = self.filter.check(&entry.path(), &named_folder).map_err(Failure::usage)?;
-            if reason.is_none() && self.is_workdir {
-                reason = input_filter::check_workdir_entry(&entry.path(), stays_link);
+            let mut reason = self.filter.check(&entry.path(), named).map_err(Failure::usage)?;
+            if reason.is_none() && !input_filter::is_supported_entry(&entry.path(), stays_link) {
+                reason = Some(Reason::Unsupported);
             }
             if let Some(reason) = reason {
                 self.left_out.push((reason, child));
                 continue;
             }
-            if entry.file_name().to_str().is_none() {
-                return Err(invalid("has a file whose name is not UTF-8"));
-            }
             match target {
                 Some(target) if stays_link => self.insert(&child, Input::new(Source::Link(target), role))?,
                 // Any other link is followed, and becomes the root of what is below it.
-                _ if entry.path().is_symlink() => self.walk(&entry.path(), &child, &child, role, ancestors)?,
-                _ => self.walk(&entry.path(), &child, root, role, ancestors)?,
+                _ if entry.path().is_symlink() => self.walk(&entry.path(), &child, &child, role, named)?,
+                _ => self.walk(&entry.path(), &child, root, role, named)?,
             }
         }
-        ancestors.pop();
         // Only an empty folder needs an entry of its own.
         if name.is_empty() || self.contains(name) {
             Ok(())
@@ -416,7 +426,7 @@ mod tests {
             .expect_err("the name is taken");
         assert!(clash.to_string().contains("two different inputs"), "{clash}");
         symlink(root, root.join("bin/up")).expect("a link");
-        let cycle = Inputs::default().add_option(&option, Role::SHARED).expect_err("a cycle");
-        assert!(cycle.to_string().contains("bin/up"), "{cycle}");
+        inputs.add_option(&option, Role::SHARED).expect("a readable folder");
+        assert_eq!(inputs.left_out, [(Reason::Unsupported, "bin/up".into())]);
     }
 }

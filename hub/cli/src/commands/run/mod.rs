@@ -20,12 +20,14 @@ pub use sbatch::Sbatch;
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};
 use crate::session::Session;
+use crate::software::packages::VirtualEnvironment;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
 use forge_client::{Body, Request};
 use request::Prepared;
+use serde::Deserialize;
 use serde_json::json;
 
 /// Checks the options, uploads the inputs and submits the job. Unless detached, it then waits for the outcome.
@@ -42,15 +44,17 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
     // Create the folder for the outputs now, so that a failure does not come after hours of computing.
     let outputs = options.all_outputs();
-    let folder = options.save.as_deref().or(options.workdir.as_deref());
-    let save = if folder.is_some() || (options.is_single() && !outputs.is_empty()) {
-        Some(Save::new(folder.unwrap_or(".".as_ref()), Existing::Replace(&outputs)).await?)
-    } else {
-        None
+    let save = match options.save_folder() {
+        Some(folder) => Some(Save::new(folder, Existing::Replace(&outputs)).await?),
+        None => None,
     };
     let architecture = crate::software::architecture(body["requirements"]["cpu_class"].as_str());
     if let Some((field, software)) = options.software.resolve(session, architecture).await? {
         body["spec"][field] = json!(software);
+    }
+    if !body["spec"]["packages"].is_null() {
+        let requirements = VirtualEnvironment::deserialize(&body["spec"]).expect("the spec has been validated");
+        forge_api::change::merge(&mut body["spec"], &json!(requirements.resolve(session).await?));
     }
     // Reading the inputs can take minutes, so it comes last.
     if !inputs.files.is_empty() {

@@ -1,12 +1,13 @@
 //! The command line of `forge run`.
 
 use super::workdir;
-use crate::arguments::flags::Flags;
+use crate::arguments::flags::{Flags, Setting};
 use crate::submission::after::After;
 use clap::{Arg, Args};
 use forge_adapters::command::TaskOptions;
 use forge_api::submit::JobRequest;
-use std::path::PathBuf;
+use serde_json::Value;
+use std::path::{Path, PathBuf};
 
 const TASK: &str = "The tasks";
 const JOB: &str = "The job";
@@ -79,18 +80,13 @@ pub struct RunOptions {
     /// Start each task in a private copy of this folder, and bring back what it creates or changes
     #[arg(long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,
-    /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own
+    /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own, and
+    /// PATH:rw a copy that it can change
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub inputs: Vec<String>,
-    /// Like --input, but each task gets a private copy that it can change
-    #[arg(long = "writable-input", value_name = "PATH[=NAME]", num_args = 1..)]
-    pub writable_inputs: Vec<String>,
     /// A file, folder or glob that the program writes and you want to keep (repeatable)
     #[arg(long = "output", value_name = "PATH")]
     pub outputs: Vec<String>,
-    /// Like --output, but a task need not produce it
-    #[arg(long = "optional-output", value_name = "PATH")]
-    pub optional_outputs: Vec<String>,
     /// Keep all of stdout as this output file, in place of a log
     #[arg(long, value_name = "PATH")]
     pub stdout: Option<String>,
@@ -99,10 +95,7 @@ pub struct RunOptions {
     pub save: Option<PathBuf>,
     #[command(flatten)]
     pub software: crate::software::SoftwareOptions,
-    /// Use these Python packages: a requirement such as 'numpy>=2', a requirements file, or a project's folder (repeatable)
-    #[arg(long, value_name = "SPEC", conflicts_with_all = ["image", "conda"])]
-    pub packages: Vec<String>,
-    /// Run only the tasks whose command, inputs, image or packages differ from this job's
+    /// Run only the tasks that are new, have failed or have changed since this job, such as `last`
     #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
     pub reuse: Option<String>,
     /// Submit the job and return at once
@@ -113,7 +106,7 @@ pub struct RunOptions {
     pub dry_run: bool,
 
     #[command(flatten, next_help_heading = TASK)]
-    pub task: Flags<TaskOptions>,
+    pub task: Flags<TaskOptions, false>,
     /// Where the program saves its state; after exit code 85 it resumes with that, on any agent (repeatable)
     #[arg(long, value_name = "PATH", help_heading = TASK)]
     pub checkpoint: Vec<String>,
@@ -123,26 +116,18 @@ pub struct RunOptions {
     /// Read stdin to its end, and pass it to the program
     #[arg(long, help_heading = TASK)]
     pub stdin: bool,
-    /// Derive each task's {seed} from this number [default: 0]
-    #[arg(long, value_name = "N", help_heading = TASK)]
-    pub seed: Option<u64>,
-    /// Start a slow task on a second agent too; only for programs without side effects
-    #[arg(long, help_heading = TASK)]
-    pub speculate: bool,
-    /// Set no FORGE_TASK or FORGE_SEED, so --reuse covers moved rows
-    #[arg(long, conflicts_with = "add_to", help_heading = TASK)]
-    pub unnumbered: bool,
-    /// Let --reuse trust that volumes and network data are the same
-    #[arg(long, requires = "reuse", help_heading = TASK)]
-    pub assume_unchanged: bool,
+    /// Set a rarely needed field (repeatable): optional_outputs=PATH, seed=N, speculate, unnumbered, assume_unchanged,
+    /// grace_period=DURATION, log_limit_bytes=SIZE, agent_retries=N, idle_timeout=DURATION or cpu_class=NAME
+    #[arg(long = "set", value_name = "FIELD[=VALUE]", value_parser = Setting::parse, help_heading = TASK)]
+    pub settings: Vec<Setting>,
 
     #[command(flatten, next_help_heading = JOB)]
     pub after: After,
     #[command(flatten, next_help_heading = JOB)]
-    pub job: Flags<JobRequest>,
+    pub job: Flags<JobRequest, false>,
 
     /// Add the tasks to this open job, whose options they inherit, and return at once
-    #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after", "speculate"])]
+    #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after"])]
     pub add_to: Option<String>,
     /// The program and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND", hide = true)]
@@ -151,7 +136,26 @@ pub struct RunOptions {
 
 impl RunOptions {
     pub fn all_outputs(&self) -> Vec<String> {
-        self.output_paths(self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs))
+        self.output_paths(self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs()))
+    }
+
+    pub fn optional_outputs(&self) -> Vec<String> {
+        let given = self.settings.iter().filter(|setting| setting.field == "optional_outputs");
+        given.filter_map(|setting| setting.value.as_str().map(String::from)).collect()
+    }
+
+    /// Returns the last value that `--set` gives a field, or null.
+    pub fn setting(&self, field: &str) -> &Value {
+        self.settings.iter().rfind(|setting| setting.field == field).map_or(&Value::Null, |setting| &setting.value)
+    }
+
+    /// Returns where this command saves the job's files, if it does.
+    pub fn save_folder(&self) -> Option<&Path> {
+        if self.is_detached() {
+            return None;
+        }
+        let default = if self.is_single() && !self.all_outputs().is_empty() { Some(Path::new(".")) } else { None };
+        self.save.as_deref().or(self.workdir.as_deref()).or(default)
     }
 
     /// Returns the paths in a task's folder that the values of an option such as `--output` stand for.

@@ -167,7 +167,7 @@ impl TemplatedInput {
                 continue;
             }
             if let Some(template) = &self.foreign_template
-                && let Some(Reason::Credentials | Reason::VersionControl) =
+                && let Some(Reason::Credentials | Reason::VersionControl | Reason::Suspicious) =
                     filter.check_match(Path::new(&local.text), template).map_err(Failure::usage)?
             {
                 return Err(Failure::usage(format!(

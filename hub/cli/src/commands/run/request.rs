@@ -1,21 +1,26 @@
 //! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
 
 use super::earlier::{self, Earlier};
-use super::inputs::{Inputs, Role};
+use super::inputs::{Inputs, Role, Source};
 use super::options::RunOptions;
 use super::parameters::{ADD_EACH, Origin, Parameters};
-use super::sbatch;
 use super::upload::{self, Blobs};
+use super::{sbatch, workdir};
 use crate::arguments::each::Each;
 use crate::arguments::flags;
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format, join};
 use clap::ValueEnum;
-use forge_adapters::command::{self, Spec, TaskOptions};
+use forge_adapters::command::{self, ClientPaths, Spec, TaskOptions};
 use forge_api::fields::Request as _;
 use forge_event::ProjectId;
 use forge_projections::FieldFault;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::Deserialize;
 use serde_json::{Value, json};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
 /// Maximum length of a name that is derived from the command.
 const NAME_CHARS_MAX: usize = 32;
 /// The input that holds what `--stdin` has read.
@@ -36,10 +41,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     inputs.workdir.clone_from(&options.workdir);
     let mut blobs = Blobs::default();
     let local = options.inputs.iter().filter(|text| earlier::reference(text).is_none());
-    let mut given_inputs = Vec::from_iter(local.map(|text| (text.clone(), Role::SHARED)));
-    for text in &options.writable_inputs {
-        given_inputs.push((text.clone(), Role { is_writable: true, ..Role::SHARED }));
-    }
+    let given_inputs = Vec::from_iter(local.map(|text| Role::split(text)));
     let mut axes = Vec::new();
     for text in &options.each {
         axes.push(match earlier.each.remove(text) {
@@ -49,10 +51,18 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     }
     let mut parameters = Parameters::new(axes, given_inputs, &options.command, &mut inputs, &mut blobs)?;
     inputs.add_workdir()?;
+    inputs.check_left_out()?;
 
     let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
-    let mut job = options.job.given.clone();
-    let mut spec = spec(options, &parameters, &mut job)?;
+    let mut job = options.job.with_settings(&options.settings);
+    let mut spec = spec(options, &parameters, &inputs, &mut job)?;
+    if let names @ [first, ..] = parameters.grid().names()
+        && spec.has_only_empty_braces(names)
+    {
+        return Err(Failure::usage("`{}` is not a placeholder, so every task would run the same command").with_fix(
+            format!("write `{{{first}}}` for the parameter's value, or `{{{{}}}}` for the braces themselves"),
+        ));
+    }
     spec.escape_literal_braces();
     let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
@@ -84,23 +94,48 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     Ok(Prepared { body, blobs, task_count, inputs, parameters })
 }
 
-/// Rejects an `--output` that looks like an output format, and several options that read stdin.
+/// Rejects options that are likely to be mistakes, and warns if nothing reads a pipe on stdin.
 fn check_options(options: &RunOptions) -> Result<(), Failure> {
     if let Some(format) = options.outputs.iter().find(|output| Format::from_str(output, false).is_ok()) {
         let fix = format!("use `-o {format}` for the format of the table, or `--output ./{format}` for such a file");
         return Err(Failure::usage("`--output` names a file that the program writes").with_fix(fix));
     }
+    if options.reuse.is_none() && options.setting("assume_unchanged") == true {
+        return Err(Failure::usage("`--set assume_unchanged` applies only to `--reuse`"));
+    }
     let readers = options.each.iter().filter(|each| *each == "-" || each.ends_with("=-")).count();
     match readers + usize::from(options.stdin) {
-        0 | 1 => Ok(()),
-        _ => Err(Failure::usage("only one option can read stdin").with_fix("write the values to a CSV file")),
+        0 if has_piped_stdin()
+            && !options.inputs.iter().chain(&options.each).any(|text| text.contains("/dev/stdin")) =>
+        {
+            output::warn("stdin is not sent to the program; add `--stdin` to send it");
+        }
+        0 | 1 => {}
+        _ => return Err(Failure::usage("only one option can read stdin").with_fix("write the values to a CSV file")),
     }
+    Ok(())
+}
+
+/// Returns whether stdin has data, or is a pipe that was made for this command and may yet have some. An idle pipe that
+/// a script has inherited, as from `ssh`, is neither.
+fn has_piped_stdin() -> bool {
+    let stdin = std::io::stdin();
+    let Ok(own) = std::fs::metadata("/dev/stdin") else { return false };
+    let is_pipe = own.file_type().is_fifo();
+    let mut events = [PollFd::new(&stdin, PollFlags::IN)];
+    let is_waiting = poll(&mut events, Some(&Timespec::default())) == Ok(0);
+    let of_parent = std::fs::metadata(format!("/proc/{}/fd/0", std::os::unix::process::parent_id()));
+    // A file that has been read from is the list of a `while read` loop.
+    let is_unread_file = own.is_file() && rustix::fs::tell(&stdin) == Ok(0);
+    let has_data = (is_pipe || is_unread_file) && rustix::io::ioctl_fionread(&stdin).is_ok_and(|bytes| bytes > 0);
+    has_data || (is_pipe && is_waiting && !of_parent.is_ok_and(|other| other.ino() == own.ino()))
 }
 
 /// Removes the options that were not given from `spec`, so that tasks added to an open job inherit them. `job` holds
 /// the given options that apply only to a whole job.
 fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Failure> {
     if !options.software.given().is_empty()
+        || ["speculate", "unnumbered"].iter().any(|field| options.setting(field) == true)
         || job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({})))
     {
         return Err(Failure::usage(
@@ -115,11 +150,12 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
     }
     let mut inheritable = Vec::from_iter(TaskOptions::fields().into_iter().map(|field| field.name));
     inheritable.extend(["speculate", "unnumbered"]);
-    if options.seed.is_none() {
+    if options.setting("seed").is_null() {
         inheritable.push("seed");
     }
+    let task = options.task.with_settings(&options.settings);
     for name in inheritable {
-        let given = &options.task.given[name];
+        let given = &task[name];
         if given.is_null() || column(given).is_some() {
             // Merging a null removes the field from `spec`.
             forge_api::change::merge(spec, &json!({name: null}));
@@ -143,21 +179,26 @@ fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
 }
 
 /// Builds the command's spec. Requirements that name a column are moved from `job` into it.
-fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Result<Spec, Failure> {
-    let mut task = options.task.given.clone();
+fn spec(options: &RunOptions, parameters: &Parameters, inputs: &Inputs, job: &mut Value) -> Result<Spec, Failure> {
+    let mut task = options.task.with_settings(&options.settings);
     // The output of a single task is relayed to the user, so by default as much of it as possible is kept.
     if options.each.is_empty() && task["log_limit_bytes"].is_null() {
         task["log_limit_bytes"] = command::LOG_BYTES_MAX.into();
     }
-    let environment = crate::software::packages::VirtualEnvironment::read(&options.packages)?;
+    let environment = options.software.requirements()?;
+    let has_local_files = inputs.files.values().any(|input| matches!(input.source, Source::File(_)));
+    let folder = options.workdir.as_deref().or(has_local_files.then_some(Path::new(".")));
+    let given_paths = ClientPaths::deserialize(options.setting("client")).ok();
     Ok(Spec {
         argv: options.command.clone(),
         each: parameters.axes.clone(),
         inputs: None,
         workdir: options.workdir.is_some(),
+        placeholders: inputs.files.values().any(|input| matches!(input.source, Source::Placeholder(_))),
+        client: given_paths.or_else(|| workdir::client_paths(folder, options.save_folder())),
         task_inputs: parameters.task_inputs.clone(),
         outputs: options.output_paths(&options.outputs),
-        optional_outputs: options.output_paths(&options.optional_outputs),
+        optional_outputs: options.output_paths(&options.optional_outputs()),
         stdout: options.output_paths(&options.stdout).pop(),
         checkpoint: options.output_paths(&options.checkpoint),
         cpus_from: take_column(job.get_mut("requirements"), "cpus"),
@@ -167,9 +208,9 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
         packages: environment.packages,
         python: environment.python,
-        speculate: options.speculate,
-        unnumbered: options.unnumbered,
-        seed: options.seed.unwrap_or_default(),
+        speculate: options.setting("speculate") == true,
+        unnumbered: options.setting("unnumbered") == true,
+        seed: options.setting("seed").as_u64().unwrap_or_default(),
         options: TaskOptions::read(&task).map_err(|faults| rejected(options, faults))?,
     })
 }
@@ -218,7 +259,9 @@ fn option_at(options: &RunOptions, pointer: &str) -> String {
     {
         format!("`--each {}`", forge_adapters::faults::excerpt(each))
     } else if pointer.ends_with("/assume_unchanged") {
-        "`--assume-unchanged`".into()
+        "`--set assume_unchanged`".into()
+    } else if flags::SETTINGS.contains(&field) {
+        format!("`--set {field}`")
     } else if matches!(field, "packages" | "python") {
         "`--packages`".into()
     } else if field == "argv" {
@@ -266,6 +309,8 @@ mod tests {
             ("--retries 70000 -- true", "`--retries`: "),
             ("--priority 10 -- true", "`--priority`: "),
             ("--each f=Cargo.toml,nothing --input {f} -- true", "value 2 of `f`: cannot read"),
+            ("--each f=a,b -- gzip {}", "`{}` is not a placeholder"),
+            ("--set grace_period=1d -- true", "`--set grace_period`: "),
             ("--input {f} -- true", "`--input {f}`: unknown placeholder"),
         ] {
             let failure = prepared(line).err().unwrap_or_default();

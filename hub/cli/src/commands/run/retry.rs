@@ -28,8 +28,10 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     })?;
     let mut inputs = Inputs::new(&Vec::from_iter(spec.all_outputs().cloned()));
     for text in options {
-        inputs.add_option(text, Role::SHARED)?;
+        let (path, role) = Role::split(text);
+        inputs.add_option(&path, role)?;
     }
+    inputs.check_left_out()?;
     let original_inputs: Vec<InputFile> = match spec.inputs {
         Some(digest) => {
             let encoded = session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes;
@@ -48,7 +50,10 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     let mut added = Vec::new();
     for (path, input) in &mut inputs.files {
         match kept.remove(path) {
-            Some(replaced) => input.role = Role { is_shared: replaced.is_shared, is_writable: replaced.is_writable },
+            Some(replaced) => {
+                input.role.is_shared = replaced.is_shared;
+                input.role.is_writable |= replaced.is_writable;
+            }
             None => {
                 input.role.is_writable |= Path::new(path).ancestors().any(|folder| writable_folders.contains(folder));
                 added.push(path.clone());

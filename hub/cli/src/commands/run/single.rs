@@ -146,16 +146,12 @@ async fn follow(
         let failed_only = false;
         tasks::print_rows(session, &job, failed_only).await?;
     }
-    if options.workdir.is_some()
-        && let Some(save) = &mut save
-    {
-        save.add_changes(session, &job, None).await?;
-        save.finish(id).await?;
-    } else if let Some(save) = save {
-        save.finish(id).await?;
-        if save.has_replaced() {
-            output::note(format, &save.summary());
+    if let Some(save) = &mut save {
+        if options.workdir.is_some() {
+            let failed_only = false;
+            save.add_changes(session, &job, failed_only).await?;
         }
+        save.finish(id).await?;
         if options.save.is_some() {
             save.warn_if_empty("the task wrote none of its outputs");
         }
@@ -165,14 +161,14 @@ async fn follow(
     if task.discarded.is_some()
         && let Some(line) = tasks::losses::discarded(&tasks::losses::summary(session, &job).await?)
     {
-        tasks::losses::note_discarded(format, &job, &line);
+        output::tell(&line);
     }
     if task.state == TaskState::Failed {
         for hint in tasks::lacks::hints(session, &job, std::slice::from_ref(&task)).await {
             output::note(format, &format!("help: {hint}"));
         }
     }
-    if let Some(step) = tasks::losses::kept_files(id, &task) {
+    if let Some(step) = tasks::losses::withheld_files(id, &task) {
         output::note(format, &step);
     }
     if task.checkpoint.is_some() && task.state != TaskState::Succeeded {
@@ -217,7 +213,7 @@ async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure
 /// Reports the input files that the task has deleted. Saving never deletes their local copies, which matters in a
 /// folder such as a Git repository.
 async fn note_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
-    if task.outputs.is_empty() || (options.inputs.is_empty() && options.writable_inputs.is_empty()) {
+    if task.outputs.is_empty() || options.inputs.is_empty() {
         return Ok(());
     }
     let given: InputTree = session.client.json(Request::get(format!("/v1/jobs/{id}/inputs"))).await?;
@@ -416,7 +412,7 @@ impl Relay {
         if part.omitted_bytes > 0 {
             let omitted = bytes(part.omitted_bytes);
             let stream = self.stream.name();
-            output::warn(&format!("{omitted} of {stream} omitted here, because it exceeds `--log-limit`"));
+            output::warn(&format!("{omitted} of {stream} omitted here, because it exceeds `log_limit_bytes`"));
             self.has_gap = true;
         }
         match output::relay(self.stream, unseen) {

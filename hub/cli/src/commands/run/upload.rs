@@ -168,20 +168,21 @@ fn entry(path: &str, input: &Input, digest: Digest, stored: Slice) -> InputFile 
             EntryKind::File { digest, is_executable: input.is_executable, stored }
         }
         Source::Folder => EntryKind::Folder,
+        Source::Placeholder(bytes) => EntryKind::Placeholder { bytes: *bytes },
         Source::Link(target) => EntryKind::Link { target: target.clone() },
     };
     let entry = TreeEntry { path: path.into(), kind, mtime_ns: input.mtime_ns };
     InputFile { entry, is_shared: input.role.is_shared, is_writable: input.role.is_writable }
 }
 
-/// Returns an input's contents. A folder, a link or a URL has none here.
+/// Returns an input's contents. Only a local file or a pipe has any.
 fn read(source: &Source) -> Result<Bytes, Failure> {
     let failure =
         |path: &Path, error: std::io::Error| Failure::new(OTHER, "file", format!("{}: {error}", path.display()));
     match source {
         Source::File(path) => std::fs::read(path).map(Bytes::from).map_err(|error| failure(path, error)),
         Source::Memory(contents) => Ok(contents.clone()),
-        Source::Folder | Source::Link(_) | Source::Url(_) => Ok(Bytes::new()),
+        Source::Folder | Source::Link(_) | Source::Url(_) | Source::Placeholder(_) => Ok(Bytes::new()),
     }
 }
 

@@ -4,11 +4,11 @@ use crate::arguments::input_filter::absolute;
 use crate::remote::url::is_url;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::join;
-use forge_adapters::command::check_path;
+use forge_adapters::command::{ClientFolder, ClientPaths, check_path};
 use forge_api::readable::{binary_bytes, counted};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Maximum size and number of the files that travel with a working directory without being named.
 const BYTES_MAX: u64 = 1 << 30;
@@ -50,6 +50,32 @@ pub fn output_path(workdir: Option<&Path>, text: &str) -> String {
     }
 }
 
+/// Describes where a job's files are on this machine. `folder` is the one that a task's folder stands for.
+pub fn client_paths(folder: Option<&Path>, save: Option<&Path>) -> Option<ClientPaths> {
+    folder.or(save)?;
+    let text =
+        |path: &Path| Some(PathBuf::from_iter(path.components()).to_str()?.to_owned()).filter(|text| !text.is_empty());
+    let mut client = ClientPaths::default();
+    if let Some(folder) = folder
+        && let Ok(real) = folder.canonicalize()
+    {
+        // A shell remembers the links through which it has come here.
+        let logical = PathBuf::from(std::env::var_os("PWD").unwrap_or_default()).join(folder);
+        let is_alias = logical != real && logical.canonicalize().is_ok_and(|target| target == real);
+        let spellings = if is_alias { vec![real, logical] } else { vec![real] };
+        client
+            .folders
+            .extend(spellings.iter().filter_map(|path| Some(ClientFolder { path: text(path)?, input: ".".into() })));
+        client.home = std::env::home_dir().and_then(|home| text(&home));
+    }
+    client.save = save.and_then(|save| match save.to_str() {
+        Some(url) if is_url(url) => Some(url.to_owned()),
+        _ if Some(save) == folder => text(&save.canonicalize().ok()?),
+        _ => text(&absolute(save)),
+    });
+    Some(client)
+}
+
 /// Refuses a working directory whose `files`, given by path and size, exceed a limit.
 pub fn check_size(files: &[(&str, u64)]) -> Result<(), Failure> {
     let counts = files.iter().map(|(path, _)| (*path, 1));
@@ -75,7 +101,9 @@ fn check_total<'a>(
     parts.truncate(PARTS_MAX);
     let largest = join(parts, ", ", |(name, amount)| format!("`{name}` ({})", show(amount)));
     let detail = format!("the working directory exceeds {}; its largest parts are {largest}", show(total_max));
-    Err(Failure::usage(detail).with_fix("list what tasks do not need in a `.forgeignore`, or name it with `--input`"))
+    Err(Failure::usage(detail)
+        .with_fix("list what tasks do not need in a `.forgeignore`")
+        .with_fix("name what they do need with `--input`, which has no such limit, or read it from a `--volume`"))
 }
 
 #[cfg(test)]

@@ -1,219 +1,206 @@
 //! Brings back what tasks have changed in their copies of a working directory.
 //!
-//! A change goes to its own path if all tasks agree on it, and it replaces nothing but what was sent or declared as an
-//! output. Otherwise it goes into its task's folder. The Python client has the same rule, and `tests/paths` has the
-//! fixtures for both.
+//! The hub applies the [rule for saving](forge_api::saving). This adds the checks that need the local folder, as the
+//! Python client does in `_changes.py`.
 
-use super::names::{holds, parents};
+use super::names::Protected;
 use super::{DOWNLOADS_MAX, Save};
-use crate::jobs::tasks::Pages;
+use crate::arguments::input_filter::{absolute, is_generated};
 use crate::session::Session;
-use crate::terminal::fail::{AUTH, Failure, NOT_FOUND};
-use crate::terminal::output;
+use crate::terminal::fail::Failure;
+use crate::terminal::output::{self, list_paths};
 use forge_adapters::command::resolve_link;
-use forge_api::change::RETRY_OF;
 use forge_api::job::Job;
-use forge_api::task::{Task, TaskOutput, TaskState};
+use forge_api::private::holds_credentials;
+use forge_api::saving::{FileChange, Refusal, SavingRule, WorkdirChanges, parents};
+use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType, InputTree};
-use forge_api::user::User;
-use forge_client::Request;
+use forge_client::{Request, hash_file};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 
-/// Maximum number of paths that a message names.
-const NAMED_MAX: usize = 5;
-/// Maximum number of earlier jobs whose partial files a retry replaces.
-const RETRIED_JOBS_MAX: usize = 20;
-
-/// The entries that a job was sent, by path.
+/// What is known about the changes that are being saved.
 #[derive(Default)]
-pub struct Sent(BTreeMap<String, FileEntry>);
+pub struct Changes {
+    /// The hub's decisions, by the path at which each change is saved.
+    pub decided: BTreeMap<String, FileChange>,
+    /// The paths that the job was sent, with their folders. Only links need them.
+    pub sent: BTreeSet<String>,
+}
 
-impl Sent {
-    /// Returns whether a file, a link or a folder with this path was sent.
-    pub fn contains(&self, path: &str) -> bool {
-        let folder = format!("{path}/");
-        let is_folder = self.0.range(folder.clone()..).next().is_some_and(|(inner, _)| inner.starts_with(&folder));
-        is_folder || self.0.contains_key(path)
-    }
-
+impl Changes {
     /// Returns whether a path below `root` is a folder with something in it that was not sent.
     fn omits_part_of(&self, root: &Path, path: &str) -> bool {
         let Ok(entries) = root.join(path).read_dir() else { return false };
         for entry in entries {
             let Ok(entry) = entry else { return true };
             let inner = format!("{path}/{}", entry.file_name().to_string_lossy());
-            if !self.contains(&inner) || self.omits_part_of(root, &inner) {
+            if !self.sent.contains(&inner) || self.omits_part_of(root, &inner) {
                 return true;
             }
         }
         false
     }
 
-    /// Returns whether an output's place below `root` is free, or holds either what was sent or the output itself. An
-    /// output that `is_declared` also replaces a file that was not sent, such as its version from an earlier run.
-    pub fn has_room(&self, root: &Path, output: &TaskOutput, is_declared: bool) -> bool {
-        let is_blocked = |folder: &str| root.join(folder).symlink_metadata().is_ok_and(|found| !found.is_dir());
-        if parents(&output.saved_path).any(is_blocked) {
-            return false;
-        }
-        let local = root.join(&output.saved_path);
-        let Ok(found) = local.symlink_metadata() else { return true };
-        if output.entry.r#type == FileType::Folder {
-            return found.is_dir();
-        }
-        let is_replaceable = match self.0.get(&output.saved_path) {
-            Some(sent) => holds(&local, sent),
-            None => is_declared && found.is_file(),
-        };
-        is_replaceable || holds(&local, &output.entry)
+    /// Returns whether a change is a new link through which a later job could be sent what this one was not.
+    fn exposes_unsent_files(&self, root: &Path, link: &TaskOutput) -> bool {
+        let target = link.entry.target.as_ref().and_then(|target| resolve_link(&link.saved_path, target));
+        target.is_some_and(|path| !holds(&root.join(&link.saved_path), &link.entry) && self.omits_part_of(root, &path))
     }
 }
 
 impl Save {
-    /// Saves the changes of a job's tasks, or of those in one `state`, and lists what they have deleted.
-    pub async fn add_changes(&mut self, session: &Session, job: &Job, state: Option<TaskState>) -> Result<(), Failure> {
-        let mut tasks = self.tasks_with_changes(session, &job.id, state).await?;
-        if tasks.is_empty() {
-            return Ok(());
+    /// Saves the changes of a job's tasks, and lists what they have deleted.
+    pub async fn add_changes(&mut self, session: &Session, job: &Job, failed_only: bool) -> Result<(), Failure> {
+        let url = format!("/v1/jobs/{}", job.id);
+        let query = format!("{url}/changes?failed={failed_only}&declared={}", self.declared.is_some());
+        let mut all: WorkdirChanges = session.client.json(Request::get(&query)).await?;
+        while let Some(first) = all.next_task {
+            let page: WorkdirChanges = session.client.json(Request::get(format!("{query}&first_task={first}"))).await?;
+            all.files.extend(page.files);
+            all.next_task = page.next_task;
         }
-        // A colleague's job replaces nothing, although it may have been sent the same files as this user has.
-        let mut sent = Sent::default();
-        if self.declared.is_some() || is_own(session, job).await? {
-            let inputs: InputTree = session.client.json(Request::get(format!("/v1/jobs/{}/inputs", job.id))).await?;
-            sent.0.extend(inputs.files.into_iter().map(|entry| (entry.path.clone(), entry)));
-            match self.add_partial_files(session, job, &mut sent).await {
-                // An earlier job may have been deleted.
-                Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => {}
-                other => other?,
-            }
-            // Shells run the hidden files of a home directory.
-            let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
-            self.allows_hidden |= self.local_path().canonicalize().ok() != home;
+        for task in all.lost_tasks {
+            self.note(&format!("task {task}"), Err(io::Error::other("the cluster has lost the list of its files")));
+            self.tally().has_lost_files = true;
         }
-        self.sent = Some(sent);
-
-        let disputed = disputed_paths(&tasks);
-        let mut differing = BTreeSet::new();
-        let mut displaced = BTreeSet::new();
-        let mut exposing = BTreeSet::new();
-        for task in &mut tasks {
-            let folder = task.folder.clone().unwrap_or_else(|| task.task.to_string());
-            for change in &mut task.outputs {
-                if change.folder().is_some() || self.admit(task.task, change).is_err() {
-                    continue;
-                }
-                let path = change.entry.path.as_str();
-                let in_folder = format!("{folder}/{path}");
-                if parents(path).chain([path]).any(|part| disputed.contains(part)) {
-                    differing.insert(in_folder.clone());
-                    change.saved_path = in_folder;
-                } else if !self.may_replace(change) {
-                    displaced.insert(in_folder.clone());
-                    change.saved_path = in_folder;
-                }
-            }
-            retarget_links(&mut task.outputs);
-            for link in task.outputs.extract_if(.., |change| self.exposes_unsent_files(change)) {
-                exposing.insert(link.saved_path);
-            }
-            task.output_count = task.outputs.len() as u32;
+        let mut changes = Changes::default();
+        if all.own && all.files.iter().any(|change| change.output.entry.r#type == FileType::Link) {
+            let inputs: InputTree = session.client.json(Request::get(format!("{url}/inputs"))).await?;
+            let paths = inputs.files.iter().flat_map(|file| parents(&file.path).chain([file.path.as_str()]));
+            changes.sent = paths.map(String::from).collect();
         }
-        if !exposing.is_empty() {
-            output::warn(&format!("not saving links to files that were not sent: {}", list(&exposing, 0)));
-        }
+        // Shells run the hidden files of a home directory.
+        let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
+        self.allows_hidden |= all.own && self.local_path().canonicalize().ok() != home;
 
         let format = session.global.format;
+        let tasks = self.place(format, all.files, &mut changes);
+        self.changes = Some(changes);
+        if !all.deleted.is_empty() {
+            let deleted = list_paths(&all.deleted.into_iter().collect(), all.deleted_count);
+            output::note(format, &format!("deleted by the job, but kept here: {deleted}"));
+        }
+        let add = async |(task, outputs): (u32, Vec<TaskOutput>)| {
+            self.add_files(session, &format!("{url}/tasks/{task}"), "", task, &outputs).await
+        };
+        stream::iter(tasks).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
+    }
+
+    /// Returns each task's changes, with those whose own path is taken moved into the task's folder.
+    fn place(
+        &self,
+        format: output::Format,
+        files: Vec<FileChange>,
+        changes: &mut Changes,
+    ) -> BTreeMap<u32, Vec<TaskOutput>> {
+        let mut tasks = BTreeMap::<u32, Vec<TaskOutput>>::new();
+        let mut differing = BTreeSet::new();
+        let mut displaced = BTreeSet::new();
+        for mut change in files {
+            change.refusal = self.refusal(&change);
+            if change.refusal.is_none() && change.output.folder().is_some() {
+                differing.insert(change.output.saved_path.clone());
+            } else if change.refusal.is_none() && !self.has_room(&change) {
+                change.output.saved_path = format!("{}/{}", change.task_folder, change.output.entry.path);
+                displaced.insert(change.output.saved_path.clone());
+            }
+            tasks.entry(change.task).or_default().push(change.output.clone());
+            // If two changes have one place, a refusal of either applies to both.
+            if change.refusal.is_some() || !changes.decided.contains_key(&change.output.saved_path) {
+                changes.decided.insert(change.output.saved_path.clone(), change);
+            }
+        }
+        let mut exposing = BTreeSet::new();
+        for outputs in tasks.values_mut() {
+            retarget_links(outputs);
+            let links = outputs.extract_if(.., |output| changes.exposes_unsent_files(self.local_path(), output));
+            exposing.extend(links.map(|link| link.saved_path));
+        }
+        if !exposing.is_empty() {
+            output::warn(&format!("not saving links to files that were not sent: {}", list_paths(&exposing, 0)));
+        }
         if !differing.is_empty() {
-            output::note(format, &format!("the tasks wrote different versions, which go to {}", list(&differing, 0)));
+            output::note(
+                format,
+                &format!("the tasks wrote different versions, which go to {}", list_paths(&differing, 0)),
+            );
         }
         if !displaced.is_empty() {
-            let versions = list(&displaced, 0);
+            let versions = list_paths(&displaced, 0);
             output::warn(&format!(
                 "keeping files that were not sent or have changed since; the job's go to {versions}"
             ));
         }
-        let deleted: BTreeSet<String> = tasks.iter().flat_map(|task| &task.deleted).cloned().collect();
-        if !deleted.is_empty() {
-            let count_min = tasks.iter().map(|task| task.deleted_count).max().unwrap_or(0);
-            output::note(format, &format!("deleted by the job, but kept here: {}", list(&deleted, count_min)));
-        }
-        self.add_tasks(session, &job.id, &tasks).await
+        tasks
     }
 
-    /// Counts as sent what failed tasks of the jobs that `job` retries have left here, so that it is replaced.
-    async fn add_partial_files(&self, session: &Session, job: &Job, sent: &mut Sent) -> Result<(), Failure> {
-        let mut retried = job.labels.get(RETRY_OF).cloned();
-        for _ in 0..RETRIED_JOBS_MAX {
-            let Some(id) = retried else { break };
-            let earlier: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-            for task in self.tasks_with_changes(session, &id, Some(TaskState::Failed)).await? {
-                let Some(folder) = &task.folder else { continue };
-                for change in &task.outputs {
-                    for path in [change.saved_path.clone(), format!("{folder}/{}", change.entry.path)] {
-                        if holds(&self.local_path().join(&path), &change.entry) {
-                            sent.0.insert(path, change.entry.clone());
-                        }
-                    }
-                }
+    /// Checks that a change may be saved, or that one could be at the target of a dangling link.
+    pub(super) fn admit_change(&self, changes: &Changes, task: u32, output: &TaskOutput) -> io::Result<()> {
+        let refusal = match changes.decided.get(&output.saved_path) {
+            Some(change) => change.refusal.clone(),
+            None => self.refusal(&SavingRule::default().decide(task, "", output.entry.clone(), &[])),
+        };
+        refusal.map_or(Ok(()), |Refusal { path, reason }| Err(io::Error::other(Protected::Unnamed(path, reason))))
+    }
+
+    fn refusal(&self, change: &FileChange) -> Option<Refusal> {
+        let refuse = |path: &str, reason: &str| Some(Refusal { path: path.into(), reason: reason.into() });
+        if change.refusal.is_some() {
+            return change.refusal.clone();
+        }
+        let entry = &change.output.entry;
+        let path = entry.path.as_str();
+        let root = absolute(self.local_path());
+        for part in parents(path).chain([path]).filter(|part| part.len() > change.named.len()) {
+            let local = root.join(part);
+            // A link can stand in for a folder such as `.ssh`.
+            if holds_credentials(&local, true) || holds_credentials(&local, false) {
+                return refuse(part, "credentials");
             }
-            retried = earlier.labels.get(RETRY_OF).cloned();
+            // Python runs even a new file in an environment, where version control would not show it.
+            if is_generated(&local) {
+                return refuse(part, "environment or cache");
+            }
         }
-        Ok(())
+        if change.guarded && root.join(path).is_file() && !holds(&root.join(path), entry) {
+            return refuse(path, "it would replace your code");
+        }
+        if path.starts_with('.') && !self.allows_hidden && !change.declared {
+            return refuse(parents(path).next().unwrap_or(path), "hidden");
+        }
+        None
     }
 
-    /// Returns whether a change is a new link through which a later job could be sent what this one was not.
-    fn exposes_unsent_files(&self, change: &TaskOutput) -> bool {
-        let (Some(sent), Some(target)) = (&self.sent, &change.entry.target) else { return false };
-        let Some(path) = resolve_link(&change.saved_path, target) else { return false };
+    /// Returns whether a change's place is free, or holds something that it may replace.
+    pub(super) fn has_room(&self, change: &FileChange) -> bool {
+        let TaskOutput { entry, saved_path, .. } = &change.output;
         let root = self.local_path();
-        let is_unchanged = root.join(&change.saved_path).read_link().is_ok_and(|old| old == Path::new(target));
-        !is_unchanged && sent.omits_part_of(root, &path)
-    }
-
-    async fn tasks_with_changes(
-        &self,
-        session: &Session,
-        job: &str,
-        state: Option<TaskState>,
-    ) -> Result<Vec<Task>, Failure> {
-        let mut tasks = Vec::new();
-        let mut pages = Pages::new(job, state);
-        while let Some(mut page) = pages.next::<Task>(&session.client).await? {
-            page.retain(|task| task.output_count > 0 || task.deleted_count > 0);
-            let requests = stream::iter(page).map(|task| self.with_all_outputs(session, job, task));
-            tasks.extend(requests.buffered(DOWNLOADS_MAX).try_collect::<Vec<Task>>().await?);
+        if parents(saved_path).any(|folder| root.join(folder).symlink_metadata().is_ok_and(|found| !found.is_dir())) {
+            return false;
         }
-        Ok(tasks)
+        let local = root.join(saved_path);
+        let Ok(found) = local.symlink_metadata() else { return true };
+        if entry.r#type == FileType::Folder {
+            return found.is_dir();
+        }
+        let versions = Vec::from_iter(change.replaces.iter().filter(|version| version.path == *saved_path));
+        let is_unsent_output = versions.is_empty() && change.declared && found.is_file();
+        is_unsent_output || versions.into_iter().chain([entry]).any(|version| holds(&local, version))
     }
 }
 
-/// Returns whether the session's user has submitted a job.
-async fn is_own(session: &Session, job: &Job) -> Result<bool, Failure> {
-    match session.client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {
-        Ok(user) => Ok(job.owner_id == Some(user.id)),
-        // Not every key has a user.
-        Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => Ok(false),
-        Err(failure) => Err(failure),
-    }
-}
-
-/// Returns the paths at which tasks have left different things, such as two versions of a file, or a file and a folder.
-fn disputed_paths(tasks: &[Task]) -> BTreeSet<String> {
-    let folder = FileEntry { r#type: FileType::Folder, ..FileEntry::default() };
-    let mut first_versions = BTreeMap::new();
-    let mut disputed = BTreeSet::new();
-    for change in tasks.iter().flat_map(|task| &task.outputs) {
-        let folders = parents(&change.saved_path).map(|path| (path, &folder));
-        for (path, entry) in folders.chain([(change.saved_path.as_str(), &change.entry)]) {
-            let version = (&entry.digest, entry.executable, &entry.target);
-            if *first_versions.entry(path).or_insert(version) != version {
-                disputed.insert(path.to_owned());
-            }
+/// Returns whether a local file or link has the contents of an entry.
+fn holds(local: &Path, entry: &FileEntry) -> bool {
+    match &entry.target {
+        Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
+        None => {
+            local.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == entry.bytes)
+                && hash_file(local).is_ok_and(|digest| Some(digest.to_string()) == entry.digest)
         }
     }
-    disputed
 }
 
 /// Keeps a task's links leading to their targets if only one of the two has gone into the task's folder.
@@ -230,11 +217,4 @@ fn retarget_links(changes: &mut [TaskOutput]) {
             link.entry.target = Some(format!("{up}{saved_path}"));
         }
     }
-}
-
-/// Names the first few of some paths. `count_min` exceeds their number if there are others whose names are unknown.
-fn list(paths: &BTreeSet<String>, count_min: u64) -> String {
-    let names = output::join(paths.iter().take(NAMED_MAX), ", ", |path| format!("`{}`", output::escaped_line(path)));
-    let more = count_min.max(paths.len() as u64) - paths.len().min(NAMED_MAX) as u64;
-    if more == 0 { names } else { format!("{names} and {more} more") }
 }

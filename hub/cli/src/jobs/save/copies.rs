@@ -26,7 +26,7 @@ pub async fn save(session: &Session, job: &str, number: u32, folder: &Path) -> C
         };
         logs.write(&format!("attempt-{attempt}.stdout"), &read_stdout(session, job, number, attempt).await?);
         let files = Save::new(&folder.join(format!("attempt-{attempt}")), Existing::Keep).await?;
-        files.add_files(session, &url, &query, &copy, &copy.outputs).await?;
+        files.add_files(session, &url, &query, copy.task, &copy.outputs).await?;
         files.finish(job).await?;
         let machine = NamedAgent { agent: copy.agent.unwrap_or_default(), host: copy.host.unwrap_or_default() };
         let machine = output::escaped_line(&machine.to_string());

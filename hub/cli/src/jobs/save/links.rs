@@ -4,8 +4,9 @@
 //! with the next job. The file system decides where a link leads, so it does not matter what it passes through.
 
 use super::Save;
-use super::names::parents;
+use super::tally::Effect;
 use forge_adapters::command::resolve_link;
+use forge_api::saving::parents;
 use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
 use std::collections::{BTreeSet, HashSet};
@@ -72,7 +73,7 @@ impl<'a> Links<'a> {
         // only in a later pass, once its target exists.
         for _ in 0..HOPS_MAX {
             links.retain(|link| {
-                let TaskOutput { entry, saved_path } = link;
+                let TaskOutput { entry, saved_path, .. } = link;
                 let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {
                     return true;
                 };
@@ -90,9 +91,16 @@ impl<'a> Links<'a> {
         let save = self.save;
         let path = &link.saved_path;
         let existing = save.local_path().join(path).symlink_metadata();
+        let effect = match save.local_path().join(path).read_link() {
+            Ok(old) if old.as_os_str() == target => Effect::Unchanged,
+            _ if existing.is_ok() => Effect::Replaced,
+            _ => Effect::Created,
+        };
         let is_saved_file = existing.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())));
         let is_first_link = save.tally().links.insert(path.clone());
-        save.folder.add_link(path, target, is_first_link && !is_saved_file && save.may_replace(link))
+        save.folder.add_link(path, target, is_first_link && !is_saved_file && save.may_replace(link))?;
+        save.tally().record(link, effect);
+        Ok(())
     }
 
     /// Returns whether a link may be created: it is there already, or leads to an output or into the working directory.
@@ -113,7 +121,7 @@ impl<'a> Links<'a> {
                 && self.may_be_output(path)
                 && (parent(path) == parent(link) || is_output(parent(path)))
         };
-        let is_sent = self.save.sent.as_ref().is_some_and(|sent| sent.contains(&path));
+        let is_sent = self.save.changes.as_ref().is_some_and(|changes| changes.sent.contains(&path));
         is_output(&path) || is_sent || may_dangle(&path) || is_unchanged()
     }
 
@@ -121,7 +129,7 @@ impl<'a> Links<'a> {
     fn may_be_output(&self, saved_path: &str) -> bool {
         let inside = self.own_folder.and_then(|folder| saved_path.strip_prefix(folder)?.strip_prefix('/'));
         let path = inside.unwrap_or(saved_path).into();
-        let output = TaskOutput { entry: FileEntry { path, ..FileEntry::default() }, saved_path: saved_path.into() };
+        let output = TaskOutput::new(FileEntry { path, ..FileEntry::default() }, saved_path.into());
         self.save.admit(self.task, &output).is_ok()
     }
 

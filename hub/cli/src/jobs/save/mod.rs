@@ -14,7 +14,7 @@ use crate::remote::{self, bucket::Bucket};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
-use changes::Sent;
+use changes::Changes;
 use folder::Folder;
 use forge_adapters::command::Pattern;
 use forge_api::Code;
@@ -26,7 +26,7 @@ use forge_event::Digest;
 use futures::TryStreamExt;
 use futures::{StreamExt, stream};
 use links::Links;
-use names::{Protected, check, check_change, pattern_for_any_task};
+use names::{Protected, check, pattern_for_any_task};
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
@@ -62,8 +62,8 @@ pub struct Save {
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
-    /// The job's input files, if it has a working directory. Only those and declared outputs may then be replaced.
-    sent: Option<Sent>,
+    /// Set if the job has a working directory.
+    changes: Option<Changes>,
     /// Whether undeclared, hidden names may be saved at the top: the folder was empty, or the user's own job ran in it.
     allows_hidden: bool,
     started: SystemTime,
@@ -71,12 +71,6 @@ pub struct Save {
     /// Limits the open files of all tasks together.
     downloads: tokio::sync::Semaphore,
 }
-
-/// The error for a file that a failed task has kept, but that matches no `--output`, and so must not replace a local
-/// file.
-#[derive(Debug, thiserror::Error)]
-#[error("nobody has asked for it")]
-struct Unwanted;
 
 impl Save {
     /// Prepares to save to `path`. A local folder is created. A bucket is checked, and its files go to a temporary
@@ -101,7 +95,7 @@ impl Save {
             folder,
             path: path.into(),
             declared,
-            sent: None,
+            changes: None,
             allows_hidden,
             bucket,
             started: SystemTime::now(),
@@ -124,19 +118,13 @@ impl Save {
         tally.saved.is_empty()
     }
 
-    /// Returns whether an output has replaced a local file that had other contents.
-    pub fn has_replaced(&self) -> bool {
-        self.tally().replaced > 0
-    }
-
     /// Says how much has been saved.
     pub fn summary(&self) -> String {
-        let Tally { saved, replaced, bytes: size, .. } = &*self.tally();
+        let Tally { saved, bytes: size, .. } = &*self.tally();
         let files = counted(saved.len() as u64, "file");
         let size = bytes(*size);
         let path = self.path.display();
-        let replaced = if *replaced > 0 { format!(", replacing {replaced}") } else { String::new() };
-        format!("saved {files} ({size}) to {path}{replaced}")
+        format!("saved {files} ({size}) to {path}")
     }
 
     fn tally(&self) -> MutexGuard<'_, Tally> {
@@ -150,14 +138,8 @@ impl Save {
 
     /// Checks that an output of a task may be saved in this folder.
     fn admit(&self, task: u32, output: &TaskOutput) -> io::Result<()> {
-        if self.sent.is_some() {
-            return check_change(
-                self.declared.as_deref().unwrap_or_default(),
-                self.local_path(),
-                self.allows_hidden,
-                task,
-                output,
-            );
+        if let Some(changes) = &self.changes {
+            return self.admit_change(changes, task, output);
         }
         check(self.declared.as_deref(), task, output)?;
         // The job may be someone else's, with an output such as `.ssh/authorized_keys`. Hidden top-level names are
@@ -171,9 +153,8 @@ impl Save {
 
     /// Returns whether an output may take the place of what is at its `saved_path`.
     fn may_replace(&self, output: &TaskOutput) -> bool {
-        let Some(sent) = &self.sent else { return self.declared.is_some() };
-        let is_declared = names::is_declared(self.declared.as_deref().unwrap_or_default(), &output.entry.path);
-        sent.has_room(self.local_path(), output, is_declared)
+        let Some(changes) = &self.changes else { return self.declared.is_some() };
+        changes.decided.get(&output.saved_path).is_some_and(|change| self.has_room(change))
     }
 
     /// Saves the outputs of some tasks.
@@ -187,7 +168,7 @@ impl Save {
 
     async fn add_task(&self, session: &Session, job: &str, task: &Task) -> Result<(), Failure> {
         let task = self.with_all_outputs(session, job, task.clone()).await?;
-        self.add_files(session, &format!("/v1/jobs/{job}/tasks/{}", task.task), "", &task, &task.outputs).await
+        self.add_files(session, &format!("/v1/jobs/{job}/tasks/{}", task.task), "", task.task, &task.outputs).await
     }
 
     /// Fetches a task again if a list has omitted its outputs. If they are lost, it reports that and the task has none.
@@ -213,7 +194,7 @@ impl Save {
                 Ok(listed) => listed.checkpoint.map(|checkpoint| checkpoint.files).unwrap_or_default(),
                 Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
             };
-            self.add_files(session, &url, QUERY, task, &files).await
+            self.add_files(session, &url, QUERY, task.task, &files).await
         };
         let with_checkpoint = tasks.iter().filter(|task| task.checkpoint.is_some());
         stream::iter(with_checkpoint).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
@@ -226,17 +207,12 @@ impl Save {
         session: &Session,
         url: &str,
         query: &str,
-        task: &Task,
+        task: u32,
         outputs: &[TaskOutput],
     ) -> Result<(), Failure> {
-        let admit = |output: &TaskOutput| {
-            if self.declared.is_some() && task.undeclared_outputs.contains(&output.entry.path) {
-                return Err(io::Error::other(Unwanted));
-            }
-            self.admit(task.task, output)
-        };
+        let admit = |output: &TaskOutput| self.admit(task, output);
         let files = Vec::from_iter(outputs.iter().filter(|output| output.entry.r#type == FileType::File));
-        let links = Links::prepare(self, task.task, outputs);
+        let links = Links::prepare(self, task, outputs);
         let own_url = |file: &TaskOutput| format!("{url}/files/{}{query}", forge_client::encode(&file.entry.path));
         // Consecutive small files are downloaded together, as one byte range.
         let are_small = |a: &&TaskOutput, b: &&TaskOutput| a.entry.bytes.max(b.entry.bytes) < SEPARATE_BYTES_MIN;
@@ -375,7 +351,7 @@ impl Save {
         let may_replace = true;
         let written = self.folder.stage(name, is_executable).and_then(|mut staged| {
             staged.file.write_all(contents)?;
-            self.tally().commit(staged, may_replace)
+            self.tally().commit(staged, may_replace).map(drop)
         });
         self.note(name, written);
     }
@@ -398,7 +374,7 @@ impl Save {
         }
         let put = async |path: PathBuf| {
             let name = path.to_string_lossy();
-            let may_replace = self.declared.is_some() && self.sent.is_none();
+            let may_replace = self.declared.is_some() && self.changes.is_none();
             self.note(&name, bucket.put(&name, &root.join(&path), may_replace).await);
         };
         stream::iter(files).for_each_concurrent(remote::TRANSFERS_MAX, put).await;
@@ -413,6 +389,7 @@ impl Save {
             // Only the first `SYNCED_MAX` files were synced as they were saved, so sync the rest now.
             self.note(".", self.folder.sync());
         }
+        self.tally().report();
         if self.tally().skipped == 0 {
             return Ok(());
         }

@@ -98,7 +98,7 @@ async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
         let name = output_name(&report, output, &inputs);
         let digest = output.file.digest;
         let bytes = output.file.bytes;
-        TaskOutput { entry: TreeEntry::of_blob(name.clone(), digest, bytes).into(), saved_path: name }
+        TaskOutput::new(TreeEntry::of_blob(name.clone(), digest, bytes).into(), name)
     });
     Ok(Outputs { job, document, files: files.collect(), is_named_after_input: report.named_after.is_some() })
 }

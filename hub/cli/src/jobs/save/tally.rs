@@ -2,9 +2,10 @@
 
 use super::folder::Staged;
 use super::names::Protected;
-use super::{SYNCED_MAX, Unwanted, hash};
+use super::{SYNCED_MAX, hash};
 use crate::terminal::output;
-use std::collections::HashSet;
+use forge_api::task::TaskOutput;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -13,6 +14,14 @@ use std::path::Path;
 /// Maximum number of files that are named as not saved.
 const REPORTED_MAX: u64 = 10;
 
+/// What saving an entry has done to its path.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Effect {
+    Unchanged,
+    Created,
+    Replaced,
+}
+
 #[derive(Default)]
 pub struct Tally {
     /// The device and inode of each saved file. Unlike names, they also reveal a collision where case is ignored.
@@ -20,8 +29,9 @@ pub struct Tally {
     /// The paths of the saved links.
     pub links: HashSet<String>,
     pub bytes: u64,
-    /// The number of local files whose contents were replaced with different ones.
-    pub replaced: u64,
+    /// The code that has been created or changed, and the other files that have been replaced with different ones.
+    code: BTreeSet<String>,
+    replaced: BTreeSet<String>,
     pub skipped: u64,
     pub has_lost_files: bool,
     /// The protected paths, such as `.git`, that the user has already been warned about.
@@ -29,21 +39,14 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts a file that was not saved, and warns about the first few. Protected and unwanted files do not count.
+    /// Counts a file that was not saved, and warns about the first few. Protected files do not count.
     pub fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
-        if let Some(
-            Protected::VersionControl(path)
-            | Protected::Hidden(path)
-            | Protected::Hooks(path)
-            | Protected::Unnamed(path, _),
-        ) = error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
+        if let Some(Protected::Hidden(path) | Protected::Hooks(path) | Protected::Unnamed(path, _)) =
+            error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
         {
             if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
                 output::warn(&error.to_string());
             }
-            return;
-        }
-        if error.get_ref().is_some_and(|inner| inner.is::<Unwanted>()) {
             return;
         }
         self.skipped += 1;
@@ -53,7 +56,7 @@ impl Tally {
     }
 
     /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
-    pub fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
+    pub fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<Effect> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut saved_identity = identity(&staged.file)?;
         let bytes = staged.file.metadata()?.len();
@@ -62,8 +65,8 @@ impl Tally {
         if self.saved.len() < SYNCED_MAX {
             staged.file.sync_all()?;
         }
-        match staged.existing()? {
-            None => staged.commit()?,
+        let effect = match staged.existing()? {
+            None => staged.commit().map(|()| Effect::Created)?,
             Some(existing) if self.saved.contains(&identity(&existing)?) && hash(&existing)? != hash(&staged.file)? => {
                 return Err(io::Error::other("another output has the same name"));
             }
@@ -77,13 +80,36 @@ impl Tally {
                 staged.file.set_permissions(Permissions::from_mode((old_mode & 0o666) | executable_where_readable))?;
                 let differs = existing.metadata()?.len() != bytes || hash(&existing)? != hash(&staged.file)?;
                 staged.commit()?;
-                self.replaced += u64::from(differs);
+                let becomes_executable = new_mode & !old_mode & 0o100 != 0;
+                if differs || becomes_executable { Effect::Replaced } else { Effect::Unchanged }
             }
-            Some(existing) if hash(&existing)? == hash(&staged.file)? => saved_identity = identity(&existing)?,
+            Some(existing) if hash(&existing)? == hash(&staged.file)? => {
+                saved_identity = identity(&existing)?;
+                Effect::Unchanged
+            }
             Some(_) => return Err(io::Error::other("it already exists with different contents")),
-        }
+        };
         self.count(saved_identity, bytes);
-        Ok(())
+        Ok(effect)
+    }
+
+    /// Notes an output that has been saved, for the [report](Tally::report).
+    pub fn record(&mut self, output: &TaskOutput, effect: Effect) {
+        if output.code && effect != Effect::Unchanged {
+            self.code.insert(output.saved_path.clone());
+        } else if effect == Effect::Replaced {
+            self.replaced.insert(output.saved_path.clone());
+        }
+    }
+
+    /// Names what has been replaced, and all of the code, so that a machine cannot hide one file among many.
+    pub fn report(&self) {
+        if !self.replaced.is_empty() {
+            output::tell(&format!("replaced {}", output::list_paths(&self.replaced, 0)));
+        }
+        if !self.code.is_empty() {
+            output::tell(&format!("new or changed code: {}", output::quote_paths(&self.code)));
+        }
     }
 
     pub fn count(&mut self, identity: (u64, u64), bytes: u64) {

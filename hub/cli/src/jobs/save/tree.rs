@@ -26,7 +26,7 @@ impl Save {
     /// Saves entries whose contents `url` serves one after another.
     pub async fn download_tree(&self, session: &Session, url: &str, entries: Vec<FileEntry>) -> Result<(), Failure> {
         let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
-        let files = Vec::from_iter(files.into_iter().map(|entry| TaskOutput { saved_path: entry.path.clone(), entry }));
+        let files = Vec::from_iter(files.into_iter().map(|entry| TaskOutput::new(entry.clone(), entry.path)));
         let files = Vec::from_iter(&files);
         // `download` returns the files that it could not save, because it stopped at a lost one.
         for file in self.download(session, (url, 0), &files, &|file: &TaskOutput| admit(&file.entry)).await? {
@@ -51,7 +51,7 @@ impl Save {
             (FileType::File, _) => {
                 let mut staged = self.folder.stage(path, entry.executable)?;
                 io::copy(contents, &mut staged.file)?;
-                self.tally().commit(staged, may_replace)
+                self.tally().commit(staged, may_replace).map(drop)
             }
         });
         self.note(path, added);

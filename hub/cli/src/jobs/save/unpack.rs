@@ -1,6 +1,7 @@
 //! Splits a download into its files. Each gets its name only once it has matched its digest.
 
 use super::folder::Staged;
+use super::tally::Effect;
 use super::{Save, has_digest};
 use forge_api::task::TaskOutput;
 use forge_client::Error;
@@ -85,15 +86,20 @@ impl<'a> Unpacker<'a> {
             staged.file.set_modified(modified)?;
         }
         let may_replace = self.save.may_replace(file);
-        if may_replace && self.save.sent.is_some() {
+        let is_change = self.save.changes.is_some();
+        let replaces_link = may_replace && is_change && self.save.local_path().join(&file.saved_path).is_symlink();
+        if replaces_link {
             staged.remove_link()?;
-            return self.save.tally().commit(staged, may_replace);
         }
         // An output that is older than this save is an input that the task did not change. It must not replace a local
         // file that the user has edited since the save began.
         let is_recent =
             |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
-        let is_stale = !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
-        self.save.tally().commit(staged, may_replace && !is_stale)
+        let is_stale =
+            !is_change && !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
+        let mut tally = self.save.tally();
+        let effect = tally.commit(staged, may_replace && !is_stale)?;
+        tally.record(file, if replaces_link { Effect::Replaced } else { effect });
+        Ok(())
     }
 }

@@ -24,10 +24,13 @@ const EXAMPLES_MAX: usize = 5;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 3;
 
-/// Prints the counts and the diagnosis to stderr, below a table of tasks. JSON gets only doubts about the results.
+/// Prints the counts and the diagnosis to stderr, below a table of tasks. JSON gets only doubts and losses.
 pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     verification::print(session.global.format, job);
     if session.global.format.is_json() {
+        if let Some(line) = losses::discarded(&losses::summary(session, job).await?) {
+            output::tell(&line);
+        }
         return Ok(());
     }
     let id = &job.id;
@@ -53,7 +56,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     }
     losses::warn(job);
     if let Some(line) = &discarded {
-        losses::note_discarded(session.global.format, job, line);
+        output::tell(line);
     }
     for line in &help {
         output::styled(Style::new().green(), "help:", &format!(" {line}"));
@@ -99,7 +102,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if example_tasks.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge logs {id} --failed"));
     }
-    if let Some(hint) = example_tasks.iter().find_map(|task| losses::kept_files(id, task)) {
+    if let Some(hint) = example_tasks.iter().find_map(|task| losses::withheld_files(id, task)) {
         help.push(hint);
     }
     if let Some(example) = example_tasks.first() {

@@ -112,6 +112,10 @@ impl Evidence {
     fn unsent_file<'a>(&self, name: &'a str) -> Option<&'a Path> {
         let mut paths = vec![name.trim_start_matches("./")];
         if name.starts_with('/') {
+            let mut folders = self.spec.client.iter().flat_map(|client| &client.folders);
+            if let Some(inside) = folders.find_map(|folder| Path::new(name).strip_prefix(&folder.path).ok()) {
+                return Some(inside).filter(|path| self.is_unsent(path));
+            }
             // The path may begin with the task's folder on the agent.
             paths.extend(name.match_indices('/').map(|(at, _)| &name[at + 1..]));
         }

@@ -79,9 +79,9 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
             "log_truncated",
             format!("the logs of {} are incomplete, because they exceeded their limit", job.id),
         );
-        return Err(
-            failure.with_fix("run it with `--stdout FILE`, which keeps everything, or with a higher `--log-limit`")
-        );
+        return Err(failure.with_fix(
+            "run it with `--stdout FILE`, which keeps everything, or with a higher `--set log_limit_bytes=SIZE`",
+        ));
     }
     Ok(0)
 }

@@ -3,7 +3,7 @@
 use super::rows;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
-use crate::terminal::output::{self, Format};
+use crate::terminal::output;
 use forge_api::job::Job;
 use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskSummary};
@@ -37,24 +37,11 @@ pub fn warn(job: &Job) {
     }
 }
 
-/// Prints the line about [`discarded`] files if they may be more than scratch files: after a failure, or on a terminal
-/// if the job keeps no files at all.
-pub fn note_discarded(format: Format, job: &Job, line: &str) {
-    if job.progress.failed > 0 {
-        output::note(format, line);
-    } else if !super::has_outputs(job) {
-        output::hint(format, line);
+/// Says how to get the files of a task that has failed, if they are withheld.
+pub fn withheld_files(id: &str, task: &Task) -> Option<String> {
+    if !task.outputs_withheld {
+        return None;
     }
-}
-
-/// Says how to get the files of a task that has failed, if they are withheld or were not declared.
-pub fn kept_files(id: &str, task: &Task) -> Option<String> {
-    if task.outputs_withheld {
-        let command = format!("forge job result {id} --copies {} --save DIR", task.task);
-        return Some(format!("unverified output is not delivered; save each machine's copy: {command}"));
-    }
-    let (first, others) = task.undeclared_outputs.split_first()?;
-    let more = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let first = output::escaped_line(first);
-    Some(format!("download `{first}`{more}, which task {} wrote: forge job result {id} --failed --save DIR", task.task))
+    let command = format!("forge job result {id} --copies {} --save DIR", task.task);
+    Some(format!("unverified output is not delivered; save each machine's copy: {command}"))
 }

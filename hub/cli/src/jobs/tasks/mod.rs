@@ -89,8 +89,7 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
 pub async fn save_all(session: &Session, job: &Job, mut save: Save, state: TaskState) -> Result<(), Failure> {
     let is_withheld = job.verification.as_ref().is_some_and(|verification| verification.withheld);
     if command_output::has_workdir(job) && !is_withheld {
-        let selected = if state == TaskState::Succeeded { None } else { Some(state) };
-        save.add_changes(session, job, selected).await?;
+        save.add_changes(session, job, state == TaskState::Failed).await?;
         save.finish(&job.id).await?;
         output::note(session.global.format, &save.summary());
         return Ok(());

@@ -4,6 +4,7 @@
 
 use super::has_outputs;
 use super::rows::{self, JsonList, Pages};
+use crate::jobs::command_output;
 use crate::jobs::table::Printer;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
@@ -46,6 +47,7 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     let field_columns = summary.columns.iter().filter(|column| column.source == ColumnSource::Fields);
     let field_names: BTreeSet<&String> = field_columns.map(|column| &column.name).collect();
     let mut rows_left = if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX };
+    let has_workdir = command_output::spec(job).is_some_and(|spec| spec.workdir);
     let mut has_stdout = false;
     let mut rows_with_unshown_fields = 0;
     while rows_left > 0
@@ -56,6 +58,12 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         has_stdout |= tasks.iter().any(|task| task.stdout_bytes.is_some_and(|bytes| bytes > 0));
         rows_with_unshown_fields +=
             tasks.iter().filter(|task| task.fields.keys().any(|name| !field_names.contains(name))).count();
+        if has_workdir {
+            // Such results come back to the paths at which they were written.
+            for file in tasks.iter_mut().flat_map(|task| &mut task.outputs) {
+                file.saved_path.clone_from(&file.entry.path);
+            }
+        }
         output::out(&printer.lines(&tasks));
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {

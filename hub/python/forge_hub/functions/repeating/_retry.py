@@ -139,7 +139,7 @@ class _Retry:
     def _send(self, spec: dict[str, Any]) -> Any:
         body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
         body |= body.pop("spec", {})
-        body["spec"] = {"packages": None} | spec
+        body["spec"] = {"packages": None, "wheels": None} | spec
         if self._sender.env:
             body["spec"]["env"] = self._sender.env
         after = [*body.get("after", self._request.get("after", ())), *({"job": job} for job in spec["argument_jobs"])]

@@ -3,7 +3,7 @@
 use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
-use crate::ingress::task_access;
+use crate::ingress::task_access::{self, Bundle};
 use crate::storage::blobs::BlobStore;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use forge_api::{Code, Problem, file};
 use forge_event::Digest;
 use forge_projections::tenants::Blob;
-use forge_protocol::blocks::BLOCK_BYTES;
+use forge_protocol::blocks::{BLOCK_BYTES, BlockHasher};
 use futures::StreamExt;
 use std::io;
 use std::time::Duration;
@@ -38,7 +38,10 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
 pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
-        return missing_blob(&request, digest);
+        return match task_access::find_bundle(&rest, &request, digest).await? {
+            Some(bundle) => get_bundle(request, bundle).await,
+            None => missing_blob(&request, digest),
+        };
     };
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
@@ -86,6 +89,32 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
     }
     response::set_header(headers, REPR_DIGEST, &whole_digest);
     Ok(with_cache_headers(response, &etag))
+}
+
+/// Serves a range of a stored blob as if it were a blob of its own.
+async fn get_bundle(request: BlobRequest, bundle: Bundle) -> ApiResult {
+    let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bundle.bytes))
+    {
+        Some(None) => return Ok(response::range_not_satisfiable(bundle.bytes)),
+        range => range.flatten(),
+    };
+    Ok(response::file(body_of_bundle(request, bundle, range).await?, range, bundle.bytes))
+}
+
+async fn body_of_bundle(request: BlobRequest, bundle: Bundle, range: Option<(u64, u64)>) -> Result<Body, ApiError> {
+    let blob = request.blob(&bundle.digest)?.ok_or_else(|| Problem::not_found(format!("blob {}", bundle.digest)))?;
+    let (first, last) = range.unwrap_or((0, bundle.bytes - 1));
+    body_of(request, bundle.digest, Some((bundle.offset + first, bundle.offset + last)), blob.bytes).await
+}
+
+async fn hashes_of_bundle(request: BlobRequest, bundle: Bundle) -> ApiResult {
+    let mut hasher = BlockHasher::starting_at(0);
+    let mut chunks = body_of_bundle(request, bundle, None).await?.into_data_stream();
+    while let Some(chunk) = chunks.next().await {
+        hasher.update(&chunk.map_err(|error| Problem::new(Code::BlobStoreUnavailable, error.to_string()))?);
+    }
+    let hashes = if hasher.offset() > BLOCK_BYTES { hasher.finish().into_flattened() } else { Vec::new() };
+    Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::from(hashes)))
 }
 
 /// Responds with 404. The response to a HEAD request also has the offset at which an upload of the blob can resume.
@@ -136,7 +165,10 @@ pub async fn block_hashes(
     if request.grant.as_ref().is_some_and(|grant| !grant.operation.allows("GET") || grant.range.is_some()) {
         return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
     }
-    let blob = request.blob(&digest)?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
+    let Some(blob) = request.blob(&digest)? else {
+        let bundle = task_access::find_bundle(&rest, &request, digest).await?;
+        return hashes_of_bundle(request, bundle.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?).await;
+    };
     task_access::check(&rest, &request, digest).await?;
     let hashes = if blob.bytes > BLOCK_BYTES {
         request.blobs.block_hashes(digest, blob.bytes).await.map_err(blob_error)?

@@ -94,6 +94,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(tasks::invocation::inputs))
         .routes(routes!(tasks::files::download))
         .routes(routes!(tasks::files::download_all))
+        .routes(routes!(tasks::files::changes))
         .routes(routes!(tasks::files::inputs))
         .routes(routes!(tasks::files::input))
         .routes(routes!(tasks::values))

@@ -69,6 +69,8 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     };
     let Recipe { argv, mut env, mut spec, mut files, pickles, packages, inline_inputs } =
         recipe.map_err(blob_problem)?;
+    let unsent = files.extract_if(.., |file| file.entry.is_placeholder());
+    let placeholders = unsent.map(|file| file.entry.into()).collect();
     check_stored(hub, job.project(), &files)?;
     let is_submitter = hub.read(|world| world.tenants.user_of(submitter)) == caller;
     for digest in pickles {
@@ -109,6 +111,7 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
         packages,
         inputs: files.iter().map(listed).collect(),
         inline_inputs,
+        placeholders,
     };
     let entries = Vec::from_iter(files.into_iter().map(|file| file.entry));
     Ok(Found { invocation, entries })
@@ -150,11 +153,16 @@ fn of_command(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Rec
     let payload = command::Payload::decode(payload).ok_or_else(bad_payload)?;
     let program = Program::load(&payload.program, blobs)?;
     let invocation = program.invocation(payload.task, task, blobs)?;
+    let mut files = [program.shared_inputs(), &invocation.inputs[..]].concat();
+    let access = command::InputAccess::load(&payload.program, blobs)?;
+    for file in &mut files {
+        access.locate(&mut file.entry);
+    }
     Ok(Recipe {
         argv: invocation.argv,
         env: invocation.env.into_iter().collect(),
         spec: program.spec_of_task(payload.task, blobs)?,
-        files: [program.shared_inputs(), &invocation.inputs[..]].concat(),
+        files,
         ..Recipe::default()
     })
 }
@@ -184,7 +192,7 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
         "item": [item.start, item.end],
         "position": payload.task,
         "modules": python.modules,
-        "workdir": python.workdir,
+        "workdir": python.folder(),
     });
     let inline_inputs = BTreeMap::from([
         (CALL_SCRIPT.into(), include_str!("call.py").into()),

@@ -16,6 +16,7 @@ pub(super) mod plans;
 mod stored;
 mod table;
 pub mod value_page;
+pub mod workdir;
 
 pub use stored::{StoredTasks, unreadable_job};
 pub use table::TaskTable;

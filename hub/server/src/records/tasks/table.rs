@@ -310,7 +310,7 @@ impl<'a> Rows<'a> {
         Ok(last.map(|last| (last.agent, last.number)))
     }
 
-    fn plan_of(self, task: ShardIndex) -> Result<Rc<TaskList>, Problem> {
+    pub(super) fn plan_of(self, task: ShardIndex) -> Result<Rc<TaskList>, Problem> {
         let plans = self.plans.ok_or_else(|| Problem::not_found(format!("task {task}")))?;
         plans.of(task).map_err(unreadable)
     }
@@ -339,15 +339,15 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns the files in the job's manifest or, if its calls have a working directory, the files in that.
+    /// Returns the files that were sent with the job: for calls, those in the folder in which they run.
     pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
         let submitted = &self.table.job.submitted;
         let adapter = Registry.adapter(&submitted.kind, submitted.adapter_version);
         let Some(digest) = adapter.and_then(|adapter| adapter.manifest(&submitted.spec)) else { return Ok(Vec::new()) };
         let files = manifest::load(&digest, self.blobs).map_err(blob_problem)?;
-        let entries = files.into_iter().map(|file| file.entry);
+        let entries = files.into_iter().map(|file| file.entry).filter(|entry| !entry.is_placeholder());
         let prefix = match serde_json::from_slice::<python::Spec>(&submitted.spec) {
-            Ok(spec) if spec.workdir.is_some() => spec.workdir_prefix(),
+            Ok(spec) if spec.folder().is_some() => spec.workdir_prefix(),
             _ => return Ok(entries.collect()),
         };
         let mut inside = Vec::new();

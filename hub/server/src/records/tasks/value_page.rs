@@ -161,10 +161,11 @@ impl Values {
                 Some(_) => Status::FailedWithValue,
             };
             let has_printed = result.stdout.iter().chain(&result.stderr).any(|log| log.written_bytes() > 0);
+            let flags = u8::from(has_printed) | u8::from(!result.discarded.is_empty()) << 1;
 
-            // A frame is a header (first task, task count, status, whether it printed, value size) and then the value.
+            // A frame is a header (first task, task count, status, flags, value size) and then the value.
             frames.extend([batch.first, batch.count() as u32].map(u32::to_le_bytes).as_flattened());
-            frames.extend([status as u8, has_printed.into()]);
+            frames.extend([status as u8, flags]);
             frames.extend(result.value.as_ref().map_or(0, TaskValue::bytes).to_le_bytes());
             match result.value {
                 Some(TaskValue::Inline(bytes)) => frames.extend(bytes),

@@ -8,18 +8,17 @@ use super::settings::Settings;
 use crate::executors::environments::manifest::{self, Depth};
 use crate::executors::environments::{Build, Builder, CPUS, DOWNLOADS, Installed, failed, tree_bytes, unwritable};
 use crate::runner::{Access, readable, tree};
-use forge_adapters::python::is_requirement;
+use forge_adapters::command::software::{Wheel, is_wheel_name};
+use forge_adapters::python::{EXCLUDED_MARKER, is_requirement};
 use forge_event::ProjectId;
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{CWD, renameat};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const PREFIX: &str = "venv";
-/// Ends the requirement for a package that must not be installed even as a dependency, because the client sends it.
-/// An override with this marker is uv's idiom for removing a dependency.
-const EXCLUDED_MARKER: &str = "; sys_platform == 'never'";
-/// The file in a build's home directory that lists such requirements.
+/// The file in a build's home directory that lists the packages which must not be installed.
 const OVERRIDES: &str = "overrides.txt";
 
 /// Locks the folder with uv's download caches against the other builds of this process.
@@ -35,11 +34,15 @@ pub fn build(
     project: ProjectId,
     python: &Python,
     packages: &[String],
+    wheels: &[Wheel],
     host: &mut dyn Host,
 ) -> Result<Installed, Stop> {
     // The hub has checked this too, but a path or a URL would make uv run a package's code.
     if let Some(invalid) = packages.iter().find(|package| !is_requirement(package)) {
         return Err(failed(&format!("{invalid:?} is not a requirement such as `numpy==2.1.0`")));
+    }
+    if let Some(Wheel { name, .. }) = wheels.iter().find(|wheel| !is_wheel_name(&wheel.name)) {
+        return Err(failed(&format!("{name:?} is not the name of a wheel")));
     }
     tracing::info!(version = %python.version, packages = packages.len(), "building a Python environment");
     let downloads = builder.data.join(DOWNLOADS);
@@ -49,7 +52,7 @@ pub fn build(
         tree::remove(CWD, &downloads).map_err(unwritable)?;
     }
     std::fs::create_dir_all(&downloads).map_err(unwritable)?;
-    let mut build = start(builder, uv, python, host)?;
+    let mut build = start(builder, uv, python, wheels, host)?;
     let downloads = builder.downloads(project);
     // Delete the project's download cache if any of its files is missing or has changed. uv does not verify its cache,
     // and would install a damaged package.
@@ -60,7 +63,7 @@ pub fn build(
     // packages again.
     let _ = renameat(CWD, &downloads, build.workspace.work(), DOWNLOADS);
     drop(lock);
-    let outcome = install(&mut build, &uv.to_string_lossy(), python, packages, host);
+    let outcome = install(&mut build, &uv.to_string_lossy(), python, packages, wheels, host);
     let lock = lock_downloads();
     let _ = build.move_out(DOWNLOADS, &downloads);
     drop(lock);
@@ -76,13 +79,20 @@ pub fn build(
 }
 
 /// Starts a build's sandbox, with the network and the owner's settings for uv.
-fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Host) -> Result<Build<'b>, Stop> {
+fn start<'b>(
+    builder: &'b Builder,
+    uv: &Path,
+    python: &Python,
+    wheels: &[Wheel],
+    host: &mut dyn Host,
+) -> Result<Build<'b>, Stop> {
     let settings = Settings::read();
     let mut readable = readable::for_commands(builder.policy());
     readable.extend_from_slice(&python.readable);
     readable.push(uv.into());
     readable.extend(settings.paths());
-    let mut build = builder.start(Access { readable, has_network: true, ..Access::default() }, [], host)?;
+    let files = BTreeMap::from_iter(wheels.iter().map(|wheel| (path_of(wheel), wheel.blob)));
+    let mut build = builder.start(Access { readable, has_network: true, ..Access::default() }, files, host)?;
     for (path, text) in &settings.files {
         build.workspace.add_setting(path, text).map_err(unwritable)?;
     }
@@ -96,12 +106,27 @@ fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Ho
     Ok(build)
 }
 
+/// Returns the path of a wheel in the build's working directory. uv caches wheels by their paths.
+fn path_of(wheel: &Wheel) -> String {
+    format!("wheels/{}/{}", wheel.blob.hex(), wheel.name)
+}
+
+/// Replaces a requirement with the client's wheel for it, if there is one, and keeps its marker.
+fn with_wheel(package: &str, wheels: &[Wheel]) -> String {
+    let (requirement, marker) = package.split_at(package.find(" ;").unwrap_or(package.len()));
+    match wheels.iter().find(|wheel| wheel.requirement == requirement) {
+        Some(wheel) => format!("./{}{marker}", path_of(wheel)),
+        None => package.to_owned(),
+    }
+}
+
 /// Creates a virtual environment in the build's sandbox, installs `packages` and compiles their bytecode.
 fn install(
     build: &mut Build<'_>,
     uv: &str,
     python: &Python,
     packages: &[String],
+    wheels: &[Wheel],
     host: &mut dyn Host,
 ) -> Result<(), Stop> {
     let uv = [uv, "--quiet", "--color=never", "--no-python-downloads", "--cache-dir", DOWNLOADS];
@@ -113,6 +138,11 @@ fn install(
     // To compile bytecode, uv would start the environment's interpreter, which runs the wheels' `.pth` files.
     // Symbolic links would lead to uv's cache, which tasks cannot read. uv copies if it cannot link.
     let mut install = vec!["pip", "install", "--no-build", "--no-compile-bytecode", "--link-mode=hardlink"];
+    if !wheels.is_empty() {
+        // A wheel that is not from an index could depend on any path or URL.
+        install.push("--no-deps");
+    }
+    let packages = Vec::from_iter(packages.iter().map(|package| with_wheel(package, wheels)));
     let packages = Vec::from_iter(packages.iter().map(String::as_str));
     let excluded = Vec::from_iter(packages.iter().copied().filter(|package| package.ends_with(EXCLUDED_MARKER)));
     let [_, home, _] = build.workspace.directories();

@@ -12,6 +12,7 @@ use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
 use crate::runner::Isolation;
 use discovery::Python;
+use forge_adapters::command::software::Wheel;
 use forge_adapters::encoding::encode;
 use forge_event::{Digest, FailureCode, ProjectId};
 use forge_kernels::host::{Host, Stop};
@@ -104,6 +105,7 @@ impl Interpreters {
         project: ProjectId,
         version: Option<&str>,
         packages: Option<&[String]>,
+        wheels: &[Wheel],
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
         let pythons = self.pythons.current();
@@ -122,12 +124,12 @@ impl Interpreters {
             .ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
 
-        // A change to the interpreter or to uv's settings gives another cache key, and so a new environment.
-        let tools = Digest::of(&encode(&(&python.version, &python.executable, python.stamp, Settings::read())));
+        // A change to the interpreter, to uv's settings or to a wheel gives another cache key, and so a new environment.
+        let tools = Digest::of(&encode(&(&python.version, &python.executable, python.stamp, Settings::read(), wheels)));
         let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
-        let installed = self
-            .environments
-            .get(key, host, |builder, host| environment::build(builder, &uv, project, python, &packages, host))?;
+        let installed = self.environments.get(key, host, |builder, host| {
+            environment::build(builder, &uv, project, python, &packages, wheels, host)
+        })?;
         // Grant only the base interpreter's paths and the environment's folder. Deriving paths from the environment's
         // contents would let a malicious wheel gain access to other files, for example with a forged `pyvenv.cfg`.
         let readable = python.base_readable.iter().cloned().chain([installed.prefix().to_owned()]).collect();

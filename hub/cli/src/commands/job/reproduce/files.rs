@@ -59,6 +59,10 @@ impl LocalBlobs {
                 entry: TreeEntry { path, kind, mtime_ns: metadata.is_file().then_some(mtime_ns) },
             });
         }
+        for file in task.placeholders.iter().filter(|file| root.join(&file.path).symlink_metadata().is_err()) {
+            let kind = EntryKind::Placeholder { bytes: file.bytes };
+            inputs.push(TreeEntry { path: file.path.clone(), kind, mtime_ns: file.mtime_ns }.into());
+        }
         Ok((LocalBlobs { paths: paths_by_digest.into(), written: tempfile::tempdir_in(folder)? }, inputs))
     }
 

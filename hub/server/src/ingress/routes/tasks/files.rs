@@ -5,9 +5,11 @@ use crate::ingress::download::Download;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use crate::records::tasks::assurance;
+use crate::records::tasks::workdir;
 use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use forge_api::Problem;
+use forge_api::saving::WorkdirChanges;
 use forge_api::tree::InputTree;
 
 /// Lists the input files of a command, or the modules of a Python job, by path.
@@ -19,6 +21,28 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let tree = table.query(&request, move |rows| rows.input_tree(listed_files_max)).await?;
     Ok(view.json(table.index, &tree))
+}
+
+/// Lists what a job's tasks have changed in their working directory, and how each change is saved.
+#[utoipa::path(get, path = "/v1/jobs/{id}/changes", operation_id = "listChanges", tag = "jobs",
+    params(("id" = String, Path),
+        ("first_task" = Option<u32>, Query, description = "The `next_task` of the previous page"),
+        ("failed" = Option<bool>, Query, description = "Only the changes of tasks that did not succeed"),
+        ("declared" = Option<bool>, Query, description = "Let the declared outputs of your own job replace files, and have protected names"),
+        ("strict" = Option<bool>, Query, description = "Also refuse new code, and replace no configuration or executable")),
+    responses((status = 200, body = WorkdirChanges)), security(("key" = ["read-jobs"])))]
+pub async fn changes(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let is_set = |name| request.parse_parameter(name, str::parse::<bool>).map(|value| value == Some(true));
+    let query = workdir::Query {
+        first_task: request.parse_parameter("first_task", str::parse::<u32>)?.unwrap_or(0),
+        is_failed_only: is_set("failed")?,
+        honours_outputs: is_set("declared")?,
+        is_strict: is_set("strict")?,
+    };
+    let view = request.wait_for_consistency().await?;
+    let job = view.job(&request, &id)?;
+    let changes = workdir::changes(&request, &job, query).await?;
+    Ok(view.json(job.get().index(), &changes))
 }
 
 /// Downloads an input file, or a byte range of it.

@@ -97,9 +97,10 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
 /// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
 ///
 /// A frame covers consecutive tasks. It has the number of the first (4 bytes), their count (4 bytes), their status (1
-/// byte: 0 if they succeeded, 1 if they failed, 2 if they failed without a value, 3 if they were cancelled), whether
-/// they printed anything (1 byte), the length of their values (8 bytes), and the values. Numbers are little-endian. A
-/// page may be empty. Ask for the next one for as long as the response has a `Forge-Next-Page-Token`.
+/// byte: 0 if they succeeded, 1 if they failed, 2 if they failed without a value, 3 if they were cancelled), flags (1
+/// byte: 1 if they printed anything, plus 2 if files were discarded), the length of their values (8 bytes), and the
+/// values. Numbers are little-endian. A page may be empty. Ask for the next one for as long as the response has a
+/// `Forge-Next-Page-Token`.
 #[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "jobs",
     params(("id" = String, Path),
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),

@@ -1,0 +1,76 @@
+//! Decides which of a client's paths a sandbox has too, so that absolute paths work as they do on the client.
+//!
+//! A client can name any path. It must never cover anything that the sandbox or the job's software needs.
+
+use super::message::Mount;
+use super::parents;
+use forge_adapters::command::{ClientPaths, check_path};
+use std::path::Path;
+
+/// The top-level folders of the system and of the sandbox itself.
+const RESERVED: [&str; 12] =
+    ["bin", "dev", "etc", "lib", "lib32", "lib64", "libx32", "proc", "sbin", "sys", "task", "usr"];
+/// Maximum number of components in a path.
+const DEPTH_MAX: usize = 64;
+
+/// Returns the `wanted` paths that are free in a sandbox with these `readable` paths, `mounts` and `image`.
+///
+/// The home folder may contain other mounts. It may lie within one of the folders only if that `is_writable`.
+pub(super) fn select(
+    wanted: &ClientPaths,
+    readable: &[String],
+    mounts: &[Mount],
+    image: Option<&str>,
+    is_writable: bool,
+) -> ClientPaths {
+    let mut taken = Vec::from_iter(readable.iter().chain(mounts.iter().map(|mount| &mount.target)).map(Path::new));
+    let is_available = |path: &str, taken: &[&Path]| {
+        is_allowed(path, image) && !taken.iter().any(|other| Path::new(path).starts_with(other))
+    };
+    let home = wanted.home.clone().filter(|home| is_available(home, &taken));
+    let mut selected = ClientPaths { home, ..ClientPaths::default() };
+    for folder in &wanted.folders {
+        let is_input = folder.input == "." || check_path(&folder.input).is_ok();
+        let covers_other = taken.iter().any(|other| other.starts_with(&folder.path));
+        if is_input && is_available(&folder.path, &taken) && !covers_other {
+            taken.push(Path::new(&folder.path));
+            selected.folders.push(folder.clone());
+            selected.home.take_if(|home| !is_writable && Path::new(home).starts_with(&folder.path));
+        }
+    }
+    selected
+}
+
+/// Returns whether a path is absolute and normalized, and hides nothing of the system or of the image.
+fn is_allowed(path: &str, image: Option<&str>) -> bool {
+    let Some(relative) = path.strip_prefix('/').filter(|relative| check_path(relative).is_ok()) else { return false };
+    let names = Vec::from_iter(relative.split('/'));
+    if RESERVED.contains(&names[0]) || relative == super::message::TMP || names.len() > DEPTH_MAX {
+        return false;
+    }
+    let Some(image) = image.map(Path::new) else { return true };
+    let is_in_the_way = |part| image.join(part).symlink_metadata().is_ok_and(|found| !found.is_dir());
+    !parents(relative).chain([relative]).any(is_in_the_way)
+        && !image.join(relative).read_dir().is_ok_and(|mut entries| entries.next().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::command::ClientFolder;
+
+    #[test]
+    fn client_path_covers_nothing_that_the_sandbox_has() {
+        let image = tempfile::tempdir().expect("create a directory");
+        std::fs::create_dir_all(image.path().join("app/bin")).expect("create a directory");
+        std::os::unix::fs::symlink("/", image.path().join("link")).expect("create a link");
+        let refused =
+            r"/ /tmp /etc/a /task/work /a/../proc //proc C:\a /opt /opt/conda/a /data/a /app /link/a /users/a/b/c";
+        let paths = "/users/a/b /tmp/a".split(' ').chain(refused.split(' '));
+        let folders = paths.map(|path| ClientFolder { path: path.into(), input: ".".into() }).collect();
+        let wanted = ClientPaths { home: Some("/users/a".into()), folders, save: None };
+        let volume = Mount::in_place("/data".into(), false);
+        let selected = select(&wanted, &["/opt/conda".into()], &[volume], image.path().to_str(), false);
+        assert_eq!(selected, ClientPaths { folders: wanted.folders[..2].to_vec(), ..wanted });
+    }
+}

@@ -1,0 +1,86 @@
+//! The home folder of a workspace, and the paths at which its tasks see their folders.
+
+use super::{Workspace, create_folder, is_root, last_name, parents};
+use crate::runner::client_paths;
+use crate::runner::message::{HOME, Mount, NOBODY, TMP, WORK};
+use forge_adapters::command::ClientPaths;
+use rustix::fs::{AtFlags, Mode, OFlags, openat, unlinkat};
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::fchown;
+use std::path::Path;
+
+impl Workspace {
+    /// Returns those of the client's paths that the sandbox can have.
+    pub(super) fn prepare_client_paths(
+        &self,
+        wanted: &ClientPaths,
+        mounts: &[Mount],
+        image: Option<&str>,
+    ) -> io::Result<ClientPaths> {
+        if !self.profile.isolation.has_namespaces() {
+            return Ok(ClientPaths::default());
+        }
+        let readable = &self.profile.readable;
+        let client = client_paths::select(wanted, readable, mounts, image, self.workdir.is_some());
+        if let Some(home) = &client.home {
+            // A folder such as `~/.local` has to stay writable if the agent's software is mounted in it.
+            let folders = client.folders.iter().map(|folder| &folder.path);
+            for path in readable.iter().chain(folders).filter_map(|path| Path::new(path).strip_prefix(home).ok()) {
+                self.create_parents(&format!("{HOME}/{}", path.display()))?;
+            }
+        }
+        Ok(client)
+    }
+
+    /// Returns those of the client's paths that the sandbox has.
+    pub fn client_paths(&self) -> &ClientPaths {
+        &self.profile.commands.as_ref().expect("a workspace runs commands").client
+    }
+
+    /// Returns the working, home and temporary directories, as a task sees them.
+    pub fn directories(&self) -> [String; 3] {
+        match &self.profile.commands {
+            Some(commands) if self.profile.isolation.has_namespaces() => {
+                [commands.start_folder(), commands.home(), format!("/{TMP}")]
+            }
+            _ => [WORK, HOME, TMP].map(|name| self.path.join(name).to_string_lossy().into_owned()),
+        }
+    }
+
+    /// Returns the path in the working directory that an absolute path of a task stands for.
+    pub fn locate(&self, absolute: &str) -> Option<String> {
+        let [work, ..] = self.directories();
+        let aliases = self.client_paths().folders.iter().map(|folder| (folder.path.as_str(), folder.input.as_str()));
+        aliases.chain([(work.as_str(), ".")]).find_map(|(path, input)| {
+            let rest = absolute.strip_prefix(path)?.strip_prefix('/')?;
+            Some(if input == "." { rest.to_owned() } else { format!("{input}/{rest}") })
+        })
+    }
+
+    /// Writes a file into the home directory, for the next task.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn add_setting(&self, path: &str, text: &str) -> io::Result<()> {
+        let path = format!("{HOME}/{path}");
+        let folder = self.create_parents(&path)?;
+        // The file is always a new one, because another task with the same user may have put a link in its place.
+        let name = last_name(&path);
+        let _ = unlinkat(&folder, name, AtFlags::empty());
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let mut file = File::from(openat(&folder, name, flags, Mode::from_raw_mode(0o600))?);
+        if is_root() {
+            fchown(&file, Some(NOBODY), None)?;
+        }
+        file.write_all(text.as_bytes())
+    }
+
+    /// Creates the folders of a path in the scratch directory, for tasks to write to, and opens the last.
+    fn create_parents(&self, path: &str) -> io::Result<OwnedFd> {
+        let is_writable = true;
+        parents(path)
+            .try_fold(self.base.try_clone()?, |parent, path| create_folder(&parent, last_name(path), is_writable))
+    }
+}
