@@ -255,6 +255,12 @@ def test_secrets_and_ignored_files_stay_home(project: Path, script: None) -> Non
     assert own(capture([], pin=False)) == sent
 
 
+def test_ignored_module_stays_home_although_it_is_imported(project: Path) -> None:
+    write(project, {"passphrases.py": "", ".forgeignore": "passphrases.py"})
+    assert own(capture(["passphrases"], pin=False)) == []
+    assert ".forgeignore" in _environment.fix_for_missing("passphrases")
+
+
 def test_home_folder_is_never_a_project(project: Path, script: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(project))
     write(project, dict.fromkeys([".git/config", "diary.txt", "at_home.py"], ""))

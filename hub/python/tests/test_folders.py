@@ -97,6 +97,29 @@ def test_file_of_the_user_that_a_run_has_changed_is_a_change(lab):
     assert Path("count").read_text() == "1\n" * 3
 
 
+def test_last_is_the_same_command_in_the_same_folder(lab):
+    lab.sh("mkdir tumour normal")
+    for folder, reused_count in ("tumour", 0), ("normal", 0), ("tumour", 1):
+        run(lab, f"--workdir {folder} --reuse last -- sh -c 'echo $FORGE_JOB > out'")
+        assert lab.json("job show last")["progress"]["reused"] == reused_count
+        run(lab, f"--workdir {folder} -- true")
+
+
+def test_undoing_an_edit_of_a_result_is_a_change(lab):
+    line = "forge run --workdir . --reuse last -- sh -c '[ -e p ] || echo 1 > p; cat p'"
+    assert [lab.sh(f"{edit}; {line}").strip() for edit in ("true", "echo 2 > p", "echo 1 > p")] == ["1", "2", "1"]
+
+
+@pytest.mark.parametrize("target", ["patients/a.csv", "secrets.json"])
+def test_link_to_a_private_file_elsewhere_stops_the_submission(lab, hub, target):
+    lab.sh(f"mkdir data patients; touch {target}; ln -s ../{target} data/link; echo /patients/ > .forgeignore")
+    assert "data/link" in run(lab, "--input data -- true", 2)
+    with pytest.raises(ValueError, match="data/link"):
+        hub.options(inputs="data").submit(abs, 1)
+    lab.sh("echo '!link' >> .forgeignore; forge run --input data -- cat data/link")
+    assert hub.options(inputs="data").submit(Path("data/link").read_text).result() == ""
+
+
 def test_retry_saves_as_its_first_run_did(lab):
     lab.sh("mkdir study elsewhere")
     run(lab, "--workdir study --each n=1,2 -- sh -c 'echo $FORGE_CPUS > out{n}; [ {n} -le $FORGE_CPUS ]'", 3)

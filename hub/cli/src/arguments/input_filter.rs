@@ -54,17 +54,23 @@ impl InputFilter {
         if own_reason.is_some() || !is_linked || is_annexed(path) {
             return Ok(own_reason);
         }
-        // What a link leads to is also left out if its real path is private or in a private folder. `root` and the
-        // folders above it are not checked, and outside `root` only well-known names count.
+        // What a link leads to is judged by its real path too, apart from `root` and the folders above it.
         let Ok(target) = path.canonicalize() else { return Ok(None) };
         let root = root.canonicalize().map_err(|error| error.to_string())?;
+        let mut is_doubtful = false;
         for ancestor in target.ancestors().take_while(|ancestor| !root.starts_with(ancestor)) {
-            let reason = if ancestor.starts_with(&root) { self.check_name(ancestor)? } else { well_known(ancestor) };
-            if reason.is_some_and(|reason| reason <= Reason::Ignored) {
-                return Ok(reason);
+            match self.check_name(ancestor)? {
+                None | Some(Reason::Generated) => {}
+                Some(Reason::Suspicious) => is_doubtful = true,
+                // The user may have made the link in order to send just this file.
+                Some(Reason::Ignored) if !ancestor.starts_with(&root) => is_doubtful = true,
+                private => return Ok(private),
             }
         }
-        Ok(None)
+        for step in path.ancestors().filter(|step| *step == path || step.is_symlink()) {
+            is_doubtful &= self.is_ignored(&absolute(step))? != Some(false);
+        }
+        Ok(is_doubtful.then_some(Reason::Suspicious))
     }
 
     /// Returns why a path that matches `pattern` is left out, if it is. Only the components that a wildcard has matched
@@ -90,6 +96,18 @@ impl InputFilter {
         if let Some(reason) = well_known(path) {
             return Ok(Some(reason));
         }
+        if let Some(is_ignored) = self.is_ignored(path)? {
+            return Ok(is_ignored.then_some(Reason::Ignored));
+        }
+        if path.is_dir() && is_generated(path) {
+            return Ok(Some(Reason::Generated));
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        Ok(if suggests_secret(&name) { Some(Reason::Suspicious) } else { None })
+    }
+
+    /// Returns what the `.forgeignore` files say about an absolute path, if any of their rules matches it.
+    fn is_ignored(&mut self, path: &Path) -> Result<Option<bool>, String> {
         let is_folder = path.is_dir();
         // As in Git, the ignore file that is closest to the path takes precedence, and within one file the last
         // matching rule.
@@ -101,16 +119,12 @@ impl InputFilter {
             }
             let relative = path.strip_prefix(folder).expect("the folder is an ancestor");
             match self.rules[folder].matched(relative, is_folder) {
-                Match::Ignore(_) => return Ok(Some(Reason::Ignored)),
-                Match::Whitelist(_) => return Ok(None),
+                Match::Ignore(_) => return Ok(Some(true)),
+                Match::Whitelist(_) => return Ok(Some(false)),
                 Match::None => {}
             }
         }
-        if is_folder && is_generated(path) {
-            return Ok(Some(Reason::Generated));
-        }
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        Ok(if suggests_secret(&name) { Some(Reason::Suspicious) } else { None })
+        Ok(None)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A client adds only what depends on its own folder. `tests/paths/saved.json` has the fixtures for all of it.
 
-use crate::private::{IGNORE_FILE, is_version_control};
+use crate::private::{GENERATED_MARKERS, IGNORE_FILE, is_version_control};
 use crate::task::TaskOutput;
 use crate::tree::{FileEntry, FileType};
 use forge_adapters::command::{EntryKind, Pattern, TreeEntry, tree_digest};
@@ -19,7 +19,8 @@ const LOADED: &str = ".pth .py .pyc .rprofile .smk .snakemake .so makefile snake
 const SOURCES: &str = ".awk .bat .c .cc .cjs .class .cmake .cpp .cs .csh .cu .cxx .dll .do .dylib .exe .f .f90 .f95 .fish \
     .go .h .hpp .hs .hy .ipynb .jar .java .js .kt .lua .m .mjs .mk .nf .php .pm .ps1 .pyx .qmd .rb .rmd .rs .scala \
     .slurm .sql .swift .tcl .ts .xsh .zsh .pre-commit-config.yaml .vscode/tasks.json cargo.toml cmakelists.txt \
-    dockerfile justfile package.json pyproject.toml requirements.txt";
+    dockerfile justfile package.json pyproject.toml requirements.txt .cargo/config.toml .renviron .whl \
+    nextflow.config setup.cfg tox.ini";
 /// Maximum number of replaceable versions of a path.
 const VERSIONS_MAX: usize = 4;
 
@@ -120,6 +121,14 @@ impl SavingRule {
         self.versions.len()
     }
 
+    /// Returns whether a path would mark a folder that was sent as an environment or a cache.
+    fn hides_sent_files(&self, path: &str) -> bool {
+        let Some((folder, name)) = path.rsplit_once('/') else { return false };
+        let prefix = format!("{folder}/");
+        GENERATED_MARKERS.contains(&name)
+            && self.replaceable.range(prefix.clone()..).next().is_some_and(|(sent, _)| sent.starts_with(&prefix))
+    }
+
     /// Decides about one change of a task, for which the user has `declared` these outputs.
     pub fn decide(&self, task: u32, task_folder: &str, entry: FileEntry, declared: &[Pattern]) -> FileChange {
         let path = entry.path.as_str();
@@ -135,7 +144,12 @@ impl SavingRule {
             Some((part, "version control"))
         } else if named == path {
             None
-        } else if has_ending(path, IGNORE_FILE) {
+        } else if path.rsplit('/').next() == Some("HEAD") {
+            // Git takes a folder of any name for a repository if it has this file, and obeys its configuration.
+            Some((path, "version control"))
+        } else if has_ending(path, "uv.toml") {
+            Some((path, "it decides what is installed"))
+        } else if has_ending(path, IGNORE_FILE) || parts().any(|part| self.hides_sent_files(part)) {
             Some((path, "it decides what is sent"))
         } else if self.is_strict && (is_profile || has_ending(path, LOADED)) {
             Some((path, "code"))
@@ -162,6 +176,16 @@ impl SavingRule {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_that_would_steer_a_tool_is_refused() {
+        let file = |path: &str| FileEntry::from(TreeEntry::of_blob(path.into(), Digest::default(), 1));
+        let mut rule = SavingRule::default();
+        rule.add_replaceable(file("data/a"));
+        let is_refused = |path: &str| rule.decide(0, "0", file(path), &[]).refusal.is_some();
+        assert_eq!(["uv.toml", "results/HEAD", "data/CACHEDIR.TAG", "data/conda-meta/a"].map(is_refused), [true; 4]);
+        assert_eq!(["results/AHEAD", "build/CACHEDIR.TAG"].map(is_refused), [false; 2]);
+    }
 
     #[test]
     fn version_control_folder_has_to_be_spelled_out() {

@@ -138,9 +138,16 @@ class InputFilter:
         if not (is_linked and os.path.exists(path)) or _ANNEX in (target := path.resolve()).as_posix():
             return None
         root = root.resolve()
-        steps = (step for step in (target, *target.parents) if not root.is_relative_to(step))
-        reasons = (self.check_name(step) if step.is_relative_to(root) else well_known(step) for step in steps)
-        return next((reason for reason in reasons if reason not in (None, GENERATED)), None)
+        is_doubtful = False
+        for step in (step for step in (target, *target.parents) if not root.is_relative_to(step)):
+            reason = self.check_name(step)
+            # The user may have made a link to an ignored file elsewhere in order to send just that one.
+            if reason == SUSPICIOUS or (reason == IGNORE_FILE and not step.is_relative_to(root)):
+                is_doubtful = True
+            elif reason not in (None, GENERATED):
+                return reason
+        rules = (self._rule_for(step, IGNORE_FILE) for step in (path, *filter(Path.is_symlink, path.parents)))
+        return SUSPICIOUS if is_doubtful and not any(rule and rule.is_negated for rule in rules) else None
 
     def check_name(self, path: Path, default: str | None = None) -> str | None:
         """Return why a path is left out, if it is. Only a `.forgeignore` can override the `default` reason."""

@@ -23,7 +23,7 @@ from typing import Any
 import cloudpickle
 
 from ..errors import InvalidRequestError, warn
-from ..files._private import SUSPICIOUS, InputFilter
+from ..files._private import IGNORE_FILE, SUSPICIOUS, InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
 from ._distributions import Distribution, applicable, installed, is_installed, name_of
@@ -159,6 +159,8 @@ def fix_for_missing(module: str) -> str:
     """Return how to get a top-level module to a worker that could not import it."""
     if pins := [found.pin for found in installed().by_module.get(module, ()) if found.pin]:
         return f"use `hub.options(packages={pins})`"
+    if any(InputFilter().check_name(Path(location)) == IGNORE_FILE for location in _locations(module)):
+        return f"`{module}` is not sent, because a `{IGNORE_FILE}` lists it"
     if _locations(module):
         return f"add `import {module}` to the function, so that the module is sent with it"
     return f"add the package that provides `{module}` to `hub.options(packages=...)`"
@@ -242,6 +244,8 @@ class _Search:
     def _visit_local(self, name: str, location: str) -> None:
         folder = os.path.realpath(os.path.dirname(location))
         location = os.path.join(folder, os.path.basename(location))
+        if self._private.check_name(Path(location)) == IGNORE_FILE:
+            return
         # An editable install can give a folder another name.
         is_renamed = os.path.basename(location).partition(".")[0] != name
         parent = SITE_PACKAGES if is_renamed else mirrored(folder)

@@ -20,6 +20,8 @@ const FILES: MemoryCause = MemoryCause { pointer: "/after", fix: "list the resul
 pub(super) struct EarlierResults {
     next_job: Option<JobId>,
     run_count: usize,
+    /// The command of the newest run. What another command has written is an input like any other.
+    argv: Option<Vec<String>>,
     /// The digests of the paths that a run has written without having been sent them.
     created: BTreeSet<Digest>,
     /// The [`tree_digest`] of each version that a run has written.
@@ -47,6 +49,9 @@ impl EarlierResults {
     fn add_run(&mut self, context: Context<'_>, stored: StoredTasks<'_>, id: JobId) -> Result<(), Fault> {
         let Some(run) = FinishedJob::read(context.hub, id)? else { return Ok(()) };
         let Ok(spec) = serde_json::from_slice::<Spec>(&run.job.submitted.spec) else { return Ok(()) };
+        if *self.argv.get_or_insert_with(|| spec.argv.clone()) != spec.argv {
+            return Ok(());
+        }
         self.run_count += 1;
         self.next_job = run.job.reused_dependency().map(|(job, _)| job);
         if !spec.has_outputs() {

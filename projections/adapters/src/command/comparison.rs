@@ -137,8 +137,7 @@ impl Planned {
         ])
     }
 
-    /// Returns the inputs of all tasks that differ from those of the `earlier` plan: each in its new version or, if it
-    /// is gone, in its old one.
+    /// Returns the inputs of all tasks that differ from those of the `earlier` plan, in their new and old versions.
     pub fn changed_inputs<'p>(&'p self, earlier: &'p Planned) -> Vec<&'p TreeEntry> {
         changed_inputs(self.program.shared_inputs(), earlier.program.shared_inputs())
     }
@@ -216,6 +215,5 @@ fn changed_inputs<'f>(new: &'f [InputFile], old: &'f [InputFile]) -> Vec<&'f Tre
     let mut changed = Vec::from_iter(new.iter().filter(|file| !is_among(file, old)).map(|file| &file.entry));
     changed.extend(old.iter().filter(|file| !is_among(file, new)).map(|file| &file.entry));
     changed.sort_by(|a, b| a.path.cmp(&b.path));
-    changed.dedup_by(|a, b| a.path == b.path);
     changed
 }

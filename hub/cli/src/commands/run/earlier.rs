@@ -15,8 +15,9 @@ use forge_api::job::Job;
 use forge_api::task::{Task, TaskState};
 use forge_client::Request;
 use std::collections::BTreeMap;
+use std::path::Path;
 
-/// How many jobs of the same name are searched for one that can be reused.
+/// How many jobs are searched for one that can be reused.
 const RUNS_SEARCHED_MAX: usize = 50;
 
 /// What a job takes from earlier ones.
@@ -76,6 +77,12 @@ impl Earlier {
             // Reusing the name of the job being submitted means its previous run.
             Some(name) if options.job.given["name"] == **name => {
                 earlier.reuse(previous_run(session, options, name).await?)
+            }
+            Some(name)
+                if name == "last"
+                    && let Some(workdir) = &options.workdir =>
+            {
+                earlier.reuse(last_run_in(session, options, workdir).await?)
             }
             Some(name) => match ids::JOB.find(&session.client, name).await {
                 // The same line works for the very first run.
@@ -150,6 +157,24 @@ async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Re
     }
     let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks().is_some_and(|tasks| tasks.succeeded > 0));
     Ok(usable.map(|run| run.id.clone()))
+}
+
+/// Returns the user's latest run of the same command in a working directory, whatever other jobs have followed it.
+async fn last_run_in(session: &Session, options: &RunOptions, workdir: &Path) -> Result<Option<String>, Failure> {
+    let is_workdir = |path: &str| Path::new(path).canonicalize().ok() == workdir.canonicalize().ok();
+    let runs = session.client.list::<Job>("/v1/jobs?order=desc&owner=self&kind=command", RUNS_SEARCHED_MAX).await?;
+    for listed in runs.data.iter() {
+        let run: Job = session.client.json(forge_client::Request::get(format!("/v1/jobs/{}", listed.id))).await?;
+        let spec = crate::jobs::command_output::spec(&run).unwrap_or_default();
+        let folders = spec.client.unwrap_or_default().folders;
+        if spec.argv == options.command && folders.iter().any(|folder| is_workdir(&folder.path)) {
+            if !options.checkpoint.is_empty() {
+                checkpoints::warn_if_passed_over(session, &run.id).await?;
+            }
+            return Ok(Some(run.id));
+        }
+    }
+    Ok(None)
 }
 
 /// Makes a dependency provide its files, in the task's folder unless `--after` names another. Returns the prefix of

@@ -58,9 +58,15 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
 /// Prints how many results the job has reused from an earlier one, and what was and was not compared to decide that.
 pub fn note_reuse(format: Format, job: &Job) {
     if let Some(tasks) = job.tasks()
-        && tasks.reused > 0
         && let Some(earlier) = job.after.iter().find(|dependency| !dependency.compared.is_empty())
     {
+        if tasks.reused == 0 {
+            let id = &job.id;
+            return output::note(
+                format,
+                &format!("{id} reused nothing of {}; `forge explain {id}` says why", earlier.job),
+            );
+        }
         let results = counted(tasks.reused, "result");
         let lines = earlier.comparison_lines().join("\n  ");
         output::note(format, &format!("{} reused {results} of {}\n  {lines}", job.id, earlier.job));
