@@ -1,5 +1,6 @@
 //! What a shard demands of the agent that runs it.
 
+use crate::adapter::UserFolder;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::{AgentId, CommandConsent, Features, Gpus, JobSubmitted, ProjectId, Requirements, Resources};
@@ -31,9 +32,20 @@ pub struct ConsentNeeded {
     pub network: bool,
     pub secrets: Vec<String>,
     pub volumes: Vec<String>,
+    #[serde(default)]
+    pub in_place: Option<UserFolder>,
 }
 
 impl ConsentNeeded {
+    /// Returns whether the tasks run in place, in a folder that none of the `given` writable volumes contains.
+    pub(crate) fn lacks_folder(&self, given: &CommandConsent) -> bool {
+        let Some(UserFolder { path, .. }) = &self.in_place else { return false };
+        !given.volumes.iter().any(|(entry, volume)| {
+            CommandConsent::is_entry_for(entry, self.project, &self.project_name)
+                && path.strip_prefix(volume.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        })
+    }
+
     pub(crate) fn missing_secrets<'a>(&'a self, given: &'a CommandConsent) -> impl Iterator<Item = &'a String> {
         CommandConsent::missing(&self.secrets, &given.secrets, self.project, &self.project_name)
     }
@@ -86,13 +98,23 @@ impl Demand {
         demand
     }
 
+    /// Returns the folder and its user, if the tasks run in place.
+    pub fn in_place(&self) -> Option<&UserFolder> {
+        self.consent.as_ref()?.in_place.as_ref()
+    }
+
     pub(crate) fn excludes(&self, agent: AgentId) -> bool {
         self.excluded.binary_search(&agent).is_ok()
     }
 
     /// Returns how the shards share an agent, depending on whether they `are_short`.
     pub(crate) fn sharing_if(&self, are_short: bool) -> Sharing {
-        if are_short && self.required.gpu.is_none() { Sharing::Prefetched } else { Sharing::Reserved }
+        // A lost agent takes all of its tasks in place with it, so none waits in its queue.
+        if are_short && self.required.gpu.is_none() && self.in_place().is_none() {
+            Sharing::Prefetched
+        } else {
+            Sharing::Reserved
+        }
     }
 
     /// Returns the demand without its CPUs, memory and disk space. Work of one *shape* differs only in size.

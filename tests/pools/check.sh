@@ -8,7 +8,7 @@ shift
 if [ -z "${RIG:-}" ]; then
     case $engine in
     kubernetes) rig=kubernetes.sh tools='containerd runc busybox etcd kube-apiserver kubelet kubectl' ;;
-    *) rig=slurm-ssh.sh tools='slurmctld slurmd sbatch munged sshd' ;;
+    *) rig=slurm-ssh.sh tools='slurmctld slurmd sbatch munged sshd modulecmd' ;;
     esac
     for tool in $tools ip jq; do
         command -v "$tool" > /dev/null || exec "$here/../support/skip" "the $engine pool requires $tool"
@@ -128,6 +128,21 @@ scenario_allocation() {
     sbatch --quiet --output agent.log --mem-per-cpu 300 --time 5 --wrap "$line --exit-when-idle 1s"
     within 120 is_empty
     expect 'the agent finds its allocation' "$(< agent.log)" 'seconds_left=[23][0-9]{2}.*cpus=1 memory_mib=300 '
+}
+
+# A user who is not root starts a hub, a pool and a script that loads a module, with one command each.
+scenario_in-place() {
+    install -d -o nobody home home/modules
+    printf '#%%Module\nsetenv SIM_VERSION 2\n' > home/modules/sim
+    printf '#!/bin/bash\n#SBATCH -o log\nmodule load sim\necho $SIM_VERSION $RATE [$SLURM_JOB_PARTITION]\n' > home/job.sh
+    setpriv --reuid nobody --regid nogroup --clear-groups env -C home HOME="$RIG/home" TMPDIR=/tmp bash -lec '
+        PATH=$0; module use modules; trap "kill \$(jobs -p)" EXIT
+        started() { timeout 120 sh -c "until grep -qs ready $1; do sleep 1; done"; }
+        forge hub start --listen 127.0.0.1:7500 -o json &> hub.log & started hub.log
+        forge pool run slurm --max 1 --in-place --exit-when-idle 3s &> pool.log & started pool.log
+        RATE=0.5 timeout 300 forge sbatch --wait job.sh' "$PATH"
+    expect 'the script has its module and its own variables' "$(< home/log)" '^2 0.5 \[\]$'
+    scancel --user nobody
 }
 
 start_hub

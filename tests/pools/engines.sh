@@ -5,7 +5,7 @@ use_slurm() {
     options=(-- --partition=main)
     wrong_options=(-- --partition=nowhere)
     error='invalid partition'
-    own_scenarios=allocation
+    own_scenarios='allocation in-place'
     leftovers() { squeue --noheader; }
     kill_machine() { scancel --signal=KILL --full "$(squeue --noheader --states=running --sort=i --format=%i | sed -n 1p)"; }
 }

@@ -23,7 +23,7 @@ def changes(folder: Path, job_id: str) -> list[list[str]]:
     """Return the path and text of each new or changed file, with JOB in place of the pattern `job_id`."""
     files = []
     for path in folder.rglob("*"):
-        if path.is_dir() or path.suffix in (".sbatch", ".pyc"):
+        if path.is_dir() or path.suffix in (".sbatch", ".pyc") or path.name.startswith(".forge-disk"):
             continue
         name = str(path.relative_to(folder))
         text = path.read_text()

@@ -21,6 +21,7 @@ use commands::agent::Verb as AgentVerb;
 use commands::args::{Cli, TopLevel};
 use commands::help;
 use commands::local::HubVerb;
+use std::ffi::OsString;
 use std::process::ExitCode;
 use terminal::{diagnostics, fail, output, stdio};
 
@@ -36,36 +37,49 @@ fn help_of_kind() -> Option<String> {
     Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))
 }
 
+/// Returns the command line, with a `--` that leaves all options after `sbatch` to it. Its `-o` is not ours.
+fn arguments() -> Vec<OsString> {
+    let mut words = Vec::from_iter(std::env::args_os());
+    if let Some(position) = words.iter().position(|word| word == "sbatch")
+        && words.get(position + 1).is_some_and(|next| next != "-h" && next != "--help")
+        && Cli::try_parse_from(&words[..=position]).is_ok_and(|cli| matches!(cli.command, TopLevel::Sbatch(_)))
+    {
+        words.insert(position + 1, "--".into());
+    }
+    words
+}
+
 fn main() -> ExitCode {
     forge_agent::runner::init();
     if let Some(code) = local::installed::answer_node() {
         return code;
     }
     forge_network::install_crypto_provider();
-    let cli = match help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => cli,
-        Err(error) => {
-            if error.kind() == clap::error::ErrorKind::DisplayHelp
-                && let Some(help) = help_of_kind()
-            {
-                output::out(&help);
-                return ExitCode::SUCCESS;
+    let cli =
+        match help::command().try_get_matches_from(arguments()).and_then(|matches| Cli::from_arg_matches(&matches)) {
+            Ok(cli) => cli,
+            Err(error) => {
+                if error.kind() == clap::error::ErrorKind::DisplayHelp
+                    && let Some(help) = help_of_kind()
+                {
+                    output::out(&help);
+                    return ExitCode::SUCCESS;
+                }
+                if error.kind() == clap::error::ErrorKind::UnknownArgument
+                    && let Some(flag) = error.get(ContextKind::InvalidArg)
+                    && error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("forge run "))
+                    && let Some(replacement) = arguments::flags::replacement(&flag.to_string())
+                {
+                    let failure = fail::Failure::usage(format!("`forge run` has no option `{flag}`"));
+                    failure.with_fix(format!("use `{replacement}`")).print(output::Format::Table);
+                    return ExitCode::from(fail::USAGE);
+                }
+                let code = if error.use_stderr() { fail::USAGE } else { 0 };
+                // A closed stdout is not an error.
+                let _ = error.print();
+                return ExitCode::from(code);
             }
-            if error.kind() == clap::error::ErrorKind::UnknownArgument
-                && let Some(flag) = error.get(ContextKind::InvalidArg)
-                && error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("forge run "))
-                && let Some(replacement) = arguments::flags::replacement(&flag.to_string())
-            {
-                let failure = fail::Failure::usage(format!("`forge run` has no option `{flag}`"));
-                failure.with_fix(format!("use `{replacement}`")).print(output::Format::Table);
-                return ExitCode::from(fail::USAGE);
-            }
-            let code = if error.use_stderr() { fail::USAGE } else { 0 };
-            // A closed stdout is not an error.
-            let _ = error.print();
-            return ExitCode::from(code);
-        }
-    };
+        };
     output::set_color(cli.global.color);
     let is_daemon = matches!(
         cli.command,

@@ -110,7 +110,7 @@ def leader_client(cluster: Cluster) -> Iterator[forge_hub.Client]:
 def _lab() -> Iterator[Cluster]:
     with Cluster() as started:
         started.start_team()
-        started.add_agent()
+        started.add_agent(options="--in-place")
         yield started
 
 

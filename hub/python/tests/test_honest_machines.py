@@ -116,7 +116,7 @@ def submit(fleet: Cluster, name: str) -> str:
     Path(name).write_text(COMMANDS[name])
     options = "--verify standard --detach"
     if name.endswith(".sbatch"):
-        return fleet.json(f"sbatch {name} -- {options}")["id"]
+        return fleet.json(f"sbatch {name} -- --workdir . {options}")["id"]
     if "out." in COMMANDS[name]:
         options += " --output 'out.*'"
     interpreter = "python3" if name.endswith(".py") else "sh"

@@ -1,7 +1,7 @@
 //! Agent events: providers, enrolment and sessions.
 
 use crate::digest::Digest;
-use crate::id::{AgentId, Epoch, EventIndex, LeaseId, NodeId, ProjectId, ProviderId};
+use crate::id::{AgentId, Epoch, EventIndex, LeaseId, NodeId, ProjectId, ProviderId, UserId};
 use crate::time::Timestamp;
 use crate::{Features, Gpus, Resources, gpu, named};
 use alloc::string::String;
@@ -104,7 +104,8 @@ pub struct Capabilities {
 /// Which projects may run their own programs on an agent, and on what terms, as set by its owner. By default, none may.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct CommandConsent {
-    /// Project IDs or names. An entry that has the form of an ID is never a name. Sorted and deduplicated.
+    /// Project IDs or names. An entry that has the form of an ID is never a name. There may also be an
+    /// [`owner_entry`](CommandConsent::owner_entry). Sorted and deduplicated.
     pub projects: Vec<String>,
     /// Whether a job that asks for the network may use it.
     pub network: bool,
@@ -112,12 +113,29 @@ pub struct CommandConsent {
     pub unconfined: bool,
     /// The secrets that the owner provides, each as an entry of `projects` and a name. Sorted and deduplicated.
     pub secrets: Vec<(String, String)>,
-    /// The volumes that the owner offers, each as an entry of `projects` and a name. A writable one is listed both as
-    /// `NAME` and as `NAME:rw`. Sorted and deduplicated.
+    /// The volumes that the owner offers, each as an entry of `projects` and a name. A writable one is listed as
+    /// `NAME`, as `NAME:rw` and by its absolute path. Sorted and deduplicated.
     pub volumes: Vec<(String, String)>,
 }
 
 impl CommandConsent {
+    const OWNER_PREFIX: &str = "user:";
+
+    /// Returns the entry of `projects` that opens the whole machine to the jobs that one user runs in place.
+    pub fn owner_entry(user: UserId) -> String {
+        alloc::format!("{}{user}", CommandConsent::OWNER_PREFIX)
+    }
+
+    /// Returns the user of an [`owner_entry`](CommandConsent::owner_entry), or `None` for a project's entry.
+    pub fn owner_in(entry: &str) -> Option<UserId> {
+        entry.strip_prefix(CommandConsent::OWNER_PREFIX)?.parse().ok()
+    }
+
+    /// Returns the user whom the machine names as its owner. Anyone can name any user, so this proves nothing.
+    pub fn named_owner(&self) -> Option<UserId> {
+        self.projects.iter().find_map(|entry| CommandConsent::owner_in(entry))
+    }
+
     /// Returns whether the project with this ID and name is listed.
     pub fn allows(&self, project: ProjectId, name: &str) -> bool {
         self.projects.iter().any(|entry| CommandConsent::is_entry_for(entry, project, name))
@@ -148,7 +166,9 @@ impl CommandConsent {
 
     /// Returns whether an entry of `projects` means the project with this ID and name.
     pub fn is_entry_for(entry: &str, project: ProjectId, name: &str) -> bool {
-        entry.parse::<ProjectId>().map_or(entry == name, |id| id == project)
+        entry
+            .parse::<ProjectId>()
+            .map_or(entry == name && CommandConsent::owner_in(entry).is_none(), |id| id == project)
     }
 }
 
@@ -174,6 +194,13 @@ pub struct AgentJoined {
     /// The tasks that the agent kept running while disconnected. It regains lost leases, unless another agent has the
     /// task.
     pub held: Vec<LeaseId>,
+}
+
+/// The user whom an agent names as its owner has confirmed that, so it may get their environment.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AgentClaimed {
+    pub agent: AgentId,
+    pub user: UserId,
 }
 
 /// A node refused an agent's session, because their releases are incompatible. Repeated attempts are recorded once.

@@ -335,4 +335,6 @@ events! { |e, index|
     ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
     CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
     LineageRecorded Fact "lineage.recorded" boxed { job(e.job) hidden(false) json(fields) }
+    AgentClaimed Fact(SubmitJobs) "agent.claimed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    UserConsentSet Fact(SubmitJobs) "user.consent_set" { subject(e.user) project(OfUser(e.user)) json(fields) }
 }

@@ -121,6 +121,8 @@ pub enum Abandonment {
     Disputed,
     /// The task's result had to be confirmed, but no other agent could run it.
     Unconfirmed,
+    /// The task runs in place, and an attempt whose program may have started has ended without a result.
+    InPlace(RequeueReason, Option<Diagnostic>),
 }
 
 impl Failure {
@@ -170,7 +172,7 @@ impl Abandonment {
     pub fn code(&self) -> FailureCode {
         match self {
             Abandonment::Reported(reported) => reported.code,
-            Abandonment::Lost { .. } | Abandonment::Crashed => FailureCode::Lost,
+            Abandonment::Lost { .. } | Abandonment::Crashed | Abandonment::InPlace(..) => FailureCode::Lost,
             Abandonment::Disputed | Abandonment::Unconfirmed => FailureCode::Unconfirmed,
         }
     }

@@ -74,6 +74,14 @@ pub struct ProjectConsentSet {
     pub is_allowed: bool,
 }
 
+/// Allows a provider's agents to run a user's jobs in place, and so to get their environment, or withdraws that consent.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct UserConsentSet {
+    pub user: UserId,
+    pub provider: ProviderId,
+    pub is_allowed: bool,
+}
+
 /// Closes a project and revokes its API keys. Its jobs and blobs expire at once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ProjectDeleted {

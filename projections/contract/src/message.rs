@@ -140,6 +140,10 @@ pub fn of_task(abandonment: &Abandonment) -> String {
             format!("one agent after another vanished while running it, the last during attempt {attempt}")
         }
         Abandonment::Lost { attempt, reason } => format!("no result after attempt {attempt} ({reason})"),
+        Abandonment::InPlace(reason, reported) => {
+            let ending = reported.as_ref().map_or(reason.ending().meaning.into(), |reported| quote("", reported));
+            format!("it may have started, and a task that runs in place is not repeated. {ending}")
+        }
         Abandonment::Crashed => format!("it {CRASHED}"),
         Abandonment::Disputed => "it is not reproducible: its copies differ".into(),
         Abandonment::Unconfirmed => "its result had to be confirmed, but no other machine could run it".into(),

@@ -59,4 +59,10 @@ pub enum Remedy {
     SaveCheckpoints,
     /// Run a pool whose machines meet the job's requirements.
     AdaptPool,
+    /// Run a job in a copy of its folder, instead of in place.
+    RunInCopy,
+    /// Start an agent or a pool for one's own jobs in place.
+    StartOwnAgent,
+    /// Let the named provider's agents have one's environment.
+    TrustProvider(String),
 }

@@ -13,8 +13,8 @@ use alloc::vec::Vec;
 use core::ops::Index;
 use forge_contract::states::PoolState;
 use forge_event::{
-    AgentId, AgentJoined, Capabilities, DurationMs, Elapsed, EventIndex, MachineEnd, MachineEnded, PoolPolled,
-    PoolSpec, ProviderId,
+    AgentId, AgentJoined, Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, MachineEnd, MachineEnded,
+    PoolPolled, PoolSpec, ProviderId, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -155,12 +155,14 @@ impl Pool {
 
     /// Remembers what a machine's agent offers, or records a setback if that is less than the pool has declared.
     fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
+        let volume_count =
+            |offer: &CommandConsent| offer.volumes.iter().filter(|(_, name)| !name.starts_with('/')).count();
         // A machine that lacks the declared GPU counts as a failure, and not as evidence that the pool has no GPUs.
         if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
             self.set_back(machine, Trouble::NoGpu, now);
         } else if !self.spec.commands.projects.is_empty() && sample.capabilities.commands.projects.is_empty() {
             self.set_back(machine, Trouble::NoCommands, now);
-        } else if sample.capabilities.commands.volumes.len() < self.spec.commands.volumes.len() {
+        } else if volume_count(&sample.capabilities.commands) < volume_count(&self.spec.commands) {
             self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
             // A sound machine that was requested after the setback clears it, unless the trouble was a lack of work.
@@ -176,6 +178,9 @@ pub struct Machine {
     pub(crate) requested_at: Elapsed,
     /// The agent that has enrolled with the machine's token. It may have been forgotten since.
     pub agent: Option<AgentId>,
+    /// The user who was running the pool for their own jobs in place, and so was given the token.
+    #[serde(default)]
+    user: Option<UserId>,
 }
 
 /// All pools. A machine has the same ID as its enrolment token.
@@ -227,6 +232,10 @@ impl Pools {
     /// Returns one of a pool's machines, unless it has ended.
     pub fn machine(&self, pool: EventIndex, id: EventIndex) -> Option<Machine> {
         self.machines.get(&(pool, id)).copied()
+    }
+
+    pub(crate) fn user_of_machine(&self, id: EventIndex) -> Option<UserId> {
+        self.machine(*self.owners.get(&id)?, id)?.user
     }
 
     /// Returns the next pool to go offline or to be forgotten, and when.
@@ -311,7 +320,8 @@ impl Pools {
     }
 
     pub(super) fn add_machine(&mut self, pool: EventIndex, now: Now) {
-        self.machines.insert((pool, now.index), Machine { requested_at: now.elapsed, agent: None });
+        let user = self[pool].spec.commands.named_owner();
+        self.machines.insert((pool, now.index), Machine { requested_at: now.elapsed, agent: None, user });
         self.owners.insert(now.index, pool);
         self.update(pool, |pool| pool.pending_count += 1);
     }

@@ -99,9 +99,9 @@ impl Explainer<'_> {
         let unmet = conditions.get(workers.passed_count(id, required, &conditions))?;
         Some(match unmet.test {
             Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
-            Test::Lacks(Refusal::Owner | Refusal::Project) => "consent".into(),
+            Test::Lacks(Refusal::Owner | Refusal::Project | Refusal::Submitter) => "consent".into(),
             Test::Lacks(Refusal::Secret) => "secrets".into(),
-            Test::Lacks(Refusal::Volume) => "volumes".into(),
+            Test::Lacks(Refusal::Volume | Refusal::Folder) => "volumes".into(),
             Test::Lacks(Refusal::Network) => "network".into(),
             Test::Lacks(Refusal::Quarantine | Refusal::Outvoted) => "trust".into(),
         })

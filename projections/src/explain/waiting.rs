@@ -168,6 +168,10 @@ impl Explainer<'_> {
         let headline = match objection {
             Objection::Building => return self.why_building(job),
             Objection::Failures => "Failures in this job rule out the agents that have room".into(),
+            Objection::FailingInPlace(agent) => {
+                let host = &self.agents[agent].capabilities.host;
+                format!("The last tasks in place have all failed on {host} ({agent}), so it gets none for a while")
+            }
             Objection::NotIndependent if self.jobs[job].independence() == Independence::Provider => {
                 "Waiting for another provider's machine to check the task's result".into()
             }

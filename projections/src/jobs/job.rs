@@ -140,6 +140,11 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns the folder and its user, if the job's tasks run in place.
+    pub fn in_place(&self) -> Option<&crate::adapter::UserFolder> {
+        self.tasks()?.policy.consent.in_place.as_ref()
+    }
+
     /// Returns the project that the job belongs to.
     pub fn project(&self) -> ProjectId {
         self.submitted.project

@@ -44,6 +44,11 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
         Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
+        Event::UserConsentSet(e) => {
+            super::consent::require_self(world, by, Some(e.user))?;
+            world.agents.require_provider(e.provider)
+        }
+        Event::AgentClaimed(e) => super::consent::admit_claim(world, by, e),
         Event::AgentCleared(e) => super::consent::admit_clearing(world, by, e),
         Event::BlobsClaimed(e) => super::blobs::admit_claim(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
@@ -53,13 +58,16 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::ProviderCreated(_)
         | Event::EnrolmentCreated(_)
         | Event::EnrolmentRevoked(_)
-        | Event::PoolPolled(_)
         | Event::AgentEnrolled(_)
         | Event::AgentStopping(_)
         | Event::AgentRejected(_)
         | Event::AgentDrained(_)
         | Event::AgentUndrained(_)
         | Event::AgentLost(_) => world.agents.admit(event, at),
+        Event::PoolPolled(e) => {
+            super::consent::require_self(world, by, e.spec.commands.named_owner())?;
+            world.agents.admit(event, at)
+        }
         Event::AgentKeyReplaced(e) => {
             not_removed(e.agent)?;
             // The agent must be offline with no unsigned results, or a signature by the old key could still be in

@@ -33,6 +33,9 @@ pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
         world.verification.trust()[id].lease_limit(),
         world.batch.index,
     );
+    if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
+        world.scheduler.workers_mut().claim(id, user, &world.agents[id].capabilities);
+    }
     restart_absence(world, id);
 }
 

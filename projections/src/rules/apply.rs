@@ -37,6 +37,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             for node in world.cluster.members().map(|(id, _)| id).collect::<alloc::vec::Vec<_>>() {
                 agents::disconnect_all(world, node);
             }
+            tasks::in_place::cluster_recovered(world);
             world.cluster.apply(event, now);
         }
         Event::RulesFaulted(e) => super::faults::faulted(world, e),
@@ -57,6 +58,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
         Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
         Event::ProjectConsentSet(e) => super::consent::set(world, e),
+        Event::UserConsentSet(e) => super::consent::set_of_user(world, e),
         Event::ProjectDeleted(e) => {
             world.scheduler.workers_mut().forget_project(e.project);
             world.verification.forget_project(e.project);
@@ -93,9 +95,13 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
             scheduling::crashes::survived(world, e);
+            tasks::in_place::agent_joined(world, e);
             tasks::resumption::agent_joined(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
+        }
+        Event::AgentClaimed(e) => {
+            world.scheduler.workers_mut().claim(e.agent, e.user, &world.agents[e.agent].capabilities)
         }
         Event::AgentDrained(e) => {
             let key = by.and_then(|by| world.tenants.key(by.key?));

@@ -1,9 +1,11 @@
-//! A project's consent to the providers that may run its tasks.
+//! A project's consent to the providers that may run its tasks, and a user's to the agents that get their environment.
 
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::collections::BTreeSet;
-use forge_event::{AgentCleared, JobId, ProjectConsentSet, RequestOrigin};
+use forge_event::{
+    AgentClaimed, AgentCleared, JobId, Permission, ProjectConsentSet, ProviderId, RequestOrigin, UserConsentSet, UserId,
+};
 
 /// Maximum number of providers that one project can allow.
 const ALLOWED_PROVIDERS_MAX: usize = 1024;
@@ -29,12 +31,41 @@ pub(super) fn admit_clearing(world: &World, by: Option<&RequestOrigin>, e: &Agen
 /// Records a project's consent. If it is withdrawn, the provider's agents lose the tasks that they hold.
 pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     world.scheduler.workers_mut().set_consent(e);
-    if e.is_allowed {
-        return;
+    if !e.is_allowed {
+        withdraw(world, e.provider, world.jobs.of_project_from(e.project, JobId(0)).collect());
     }
-    let jobs_with_tasks = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].has_tasks());
+}
+
+/// Checks that a request comes from `user`. Nobody can speak for another user's environment or machines.
+pub(super) fn require_self(world: &World, by: Option<&RequestOrigin>, user: Option<UserId>) -> Admitted {
+    let Some(user) = user else { return Ok(()) };
+    ensure(world.tenants.user_of(by.and_then(|by| by.key)) == Some(user), || Rejection::Forbidden {
+        permission: Permission::SubmitJobs,
+        reason: alloc::format!("only {user} decides what runs in place as {user}, and where"),
+    })
+}
+
+/// Checks that a user claims an agent which names them as its owner.
+pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &AgentClaimed) -> Admitted {
+    require_self(world, by, Some(e.user))?;
+    let named = world.agents.get(e.agent).and_then(|agent| agent.capabilities.commands.named_owner());
+    ensure(named == Some(e.user), || Rejection::not_found(alloc::format!("your agent {}", e.agent)))
+}
+
+/// Records a user's consent, like [`set`].
+pub(super) fn set_of_user(world: &mut World, e: &UserConsentSet) {
+    world.scheduler.workers_mut().set_user_consent(e);
+    if !e.is_allowed {
+        let jobs = world.jobs.iter().filter(|(_, job)| job.in_place().is_some_and(|folder| folder.user == e.user));
+        withdraw(world, e.provider, jobs.map(|(id, _)| id).collect());
+    }
+}
+
+/// Takes the tasks of these jobs from those of a provider's agents that may no longer run them.
+fn withdraw(world: &mut World, provider: ProviderId, jobs: BTreeSet<JobId>) {
+    let jobs_with_tasks = jobs.into_iter().filter(|id| world.jobs[*id].has_tasks());
     let lease_holders = jobs_with_tasks.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);
-    for agent in lease_holders.filter(|id| world.agents[*id].provider == e.provider).collect::<BTreeSet<_>>() {
+    for agent in lease_holders.filter(|id| world.agents[*id].provider == provider).collect::<BTreeSet<_>>() {
         world.scheduler.withdraw_unconsented(agent, &world.jobs, world.batch.index);
     }
 }

@@ -116,6 +116,9 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
                 );
             }
+            if other_user.is_some_and(|user| world.scheduler.workers().runs_in_place(user)) {
+                return Some("that user runs jobs in place, so only an operator can give them a new key".into());
+            }
             missing_scope_in(&e.scopes).or_else(|| missing_scope_of_user(other_user?))
         }
         Event::KeyRevoked(e) => missing_scope_in(&world.tenants.key(e.key)?.scopes),

@@ -3,7 +3,7 @@
 use crate::demand::Demand;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use forge_event::{Capabilities, CommandConsent, Features, Gpus, ProviderId};
+use forge_event::{Capabilities, CommandConsent, Features, Gpus, ProviderId, UserId};
 use serde::{Deserialize, Serialize};
 
 /// Agents with the same capabilities, with memory rounded down to a power of two.
@@ -22,16 +22,20 @@ pub struct AgentClass {
     /// Whether `features` has [`Features::VERIFY_ONLY`], which is too slow to look up in every search.
     #[serde(default)]
     pub only_verifies: bool,
+    /// The user whom the agents name as their owner, if that user has confirmed it.
+    #[serde(default)]
+    pub owner: Option<UserId>,
 }
 
 impl AgentClass {
-    pub(super) fn of(capabilities: &Capabilities, provider: ProviderId) -> AgentClass {
+    pub(super) fn of(capabilities: &Capabilities, provider: ProviderId, claimant: Option<UserId>) -> AgentClass {
         let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, features, .. } =
             capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
+        let owner = if claimant == commands.named_owner() { claimant } else { None };
         let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
         let only_verifies = features.as_ref().is_some_and(|features| features.contains(Features::VERIFY_ONLY));
-        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies }
+        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies, owner }
     }
 
     /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.

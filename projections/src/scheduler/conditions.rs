@@ -56,6 +56,10 @@ impl Workers {
             if !needed.volumes.is_empty() {
                 add("providing the volumes", Mismatch::Volume, Refusal::Volume);
             }
+            if needed.in_place.is_some() {
+                add("offering the folder in place", Mismatch::Volume, Refusal::Folder);
+                add("allowed by the submitter", Mismatch::ProjectConsent, Refusal::Submitter);
+            }
             add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
         }
         if let Some(name) = kind.as_ref()
@@ -123,7 +127,7 @@ impl Workers {
         cpus: u32,
         demand: &Demand,
     ) -> Option<String> {
-        let refusal = self.class_refusal(&AgentClass::of(offer, provider), demand);
+        let refusal = self.class_refusal(&AgentClass::of(offer, provider, offer.commands.named_owner()), demand);
         let fails = |condition: &Condition| match &condition.test {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
             Test::Lacks(reason) => refusal == Some(*reason),

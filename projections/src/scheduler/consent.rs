@@ -8,7 +8,9 @@ use crate::cluster::Deadline;
 use crate::demand::Demand;
 use crate::jobs::Jobs;
 use alloc::collections::BTreeSet;
-use forge_event::{AgentId, EventIndex, Features, JobId, ProjectConsentSet, ProjectId, ProviderId};
+use forge_event::{
+    AgentId, EventIndex, Features, JobId, ProjectConsentSet, ProjectId, ProviderId, UserConsentSet, UserId,
+};
 use serde::{Deserialize, Serialize};
 
 /// Why an agent may not run a project's tasks, in the order in which the reasons are checked.
@@ -24,6 +26,10 @@ pub enum Refusal {
     Secret,
     /// The tasks need a volume that the owner does not provide for the project.
     Volume,
+    /// The tasks run in place, but the agent is not the submitter's, and has their folder in no writable volume.
+    Folder,
+    /// The tasks run in place, but the submitter has not allowed the agent's provider.
+    Submitter,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,
     /// The agent has been outvoted in the project, and the job is not verified.
@@ -66,15 +72,44 @@ impl Workers {
         if class.only_verifies && !demand.features.contains(Features::VERIFY) {
             return Some(Refusal::Owner);
         }
-        match class.commands.as_ref().filter(|(_, given)| given.allows(needed.project, &needed.project_name)) {
-            None => Some(Refusal::Owner),
-            Some((provider, _)) if !self.allowed_providers.contains(&(needed.project, *provider)) => {
-                Some(Refusal::Project)
-            }
-            Some((_, given)) if needed.network && !given.network => Some(Refusal::Network),
-            Some((_, given)) if needed.missing_secrets(given).next().is_some() => Some(Refusal::Secret),
-            Some((_, given)) => needed.missing_volumes(given).next().map(|_| Refusal::Volume),
+        let Some((provider, given)) = &class.commands else { return Some(Refusal::Owner) };
+        let is_own = needed.in_place.as_ref().is_some_and(|folder| class.owner == Some(folder.user));
+        if !is_own && !given.allows(needed.project, &needed.project_name) {
+            Some(Refusal::Owner)
+        } else if !self.allowed_providers.contains(&(needed.project, *provider)) {
+            Some(Refusal::Project)
+        } else if !is_own && needed.network && !given.network {
+            Some(Refusal::Network)
+        } else if needed.missing_secrets(given).next().is_some() {
+            Some(Refusal::Secret)
+        } else if needed.missing_volumes(given).next().is_some() {
+            Some(Refusal::Volume)
+        } else if !is_own && needed.lacks_folder(given) {
+            Some(Refusal::Folder)
+        } else if !is_own && !self.is_trusted_with(demand, *provider) {
+            Some(Refusal::Submitter)
+        } else {
+            None
         }
+    }
+
+    fn is_trusted_with(&self, demand: &Demand, provider: ProviderId) -> bool {
+        demand.in_place().is_none_or(|folder| self.trusted_providers.contains(&(folder.user, provider)))
+    }
+
+    /// Returns the providers that a user allows to run their jobs in place, in ascending order.
+    pub fn trusted_providers(&self, user: UserId) -> impl Iterator<Item = ProviderId> {
+        self.trusted_providers.of(user).map(|(provider, ())| *provider)
+    }
+
+    pub(crate) fn set_user_consent(&mut self, e: &UserConsentSet) {
+        self.trusted_providers.set_member((e.user, e.provider), e.is_allowed);
+        self.in_place_users.set_member(e.user, true);
+    }
+
+    /// Returns whether a user's key may open their account on a machine, or their stored environments.
+    pub(crate) fn runs_in_place(&self, user: UserId) -> bool {
+        self.in_place_users.contains(&user)
     }
 
     pub(crate) fn set_consent(&mut self, e: &ProjectConsentSet) {
@@ -140,9 +175,9 @@ impl Scheduler {
         // Some refusals block only new leases, and leave running ones alone: a verdict, and a missing volume, whose
         // file server may only be slow.
         let is_refused = |id: &JobId| {
-            self.workers
-                .refusal(agent, &jobs[*id].demand(0))
-                .is_some_and(|refusal| !matches!(refusal, Refusal::Quarantine | Refusal::Outvoted | Refusal::Volume))
+            self.workers.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| {
+                !matches!(refusal, Refusal::Quarantine | Refusal::Outvoted | Refusal::Volume | Refusal::Folder)
+            })
         };
         let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
         if !refused.is_empty() {

@@ -23,6 +23,7 @@ mod queue;
 mod shards;
 mod shortages;
 mod speculation;
+mod streaks;
 mod terms;
 mod timing;
 mod track_records;

@@ -114,9 +114,10 @@ pub struct TrackRecords {
     watched: CowMap<(JobId, AgentId), ()>,
     /// The latest jobs that have set each agent aside. This only informs people.
     set_aside_by: CowMap<AgentId, Vec<(JobId, Timestamp)>>,
+    pub(crate) streaks: super::streaks::Streaks,
 }
 
-impl_root!(TrackRecords { records, norms, watched, set_aside_by });
+impl_root!(TrackRecords { records, norms, watched, set_aside_by, streaks });
 
 impl TrackRecords {
     /// Returns a machine's record in a job, once one of its attempts there has ended.

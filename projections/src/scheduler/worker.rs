@@ -75,7 +75,10 @@ pub struct Worker {
     pub(crate) last_job: Option<JobId>,
     pub(super) provider: ProviderId,
     /// Whether a pool has started the agent, whose machine is then given back once it has no work.
-    pub(super) is_pooled: bool,
+    pub(crate) is_pooled: bool,
+    /// The user who has claimed the agent, or whose pool has started it.
+    #[serde(default)]
+    pub(super) claimant: Option<forge_event::UserId>,
     /// The class of the agent's last session, or `None` before the first.
     pub(super) class: Option<u32>,
     pub(super) is_connected: bool,

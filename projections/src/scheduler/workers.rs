@@ -13,7 +13,7 @@ use core::cell::RefCell;
 use core::ops::Index;
 use forge_event::{
     AgentId, AgentJoined, Capabilities, Clocks, Elapsed, EventIndex, JobId, Observation, ProjectId, ProviderId,
-    Resources,
+    Resources, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -69,9 +69,18 @@ pub struct Workers {
     pub(super) allowed_providers: CowMap<(ProjectId, ProviderId), ()>,
     #[serde(default)]
     pub(super) outvoted: CowMap<(ProjectId, AgentId), Outvoted>,
+    /// The providers that each user allows to run their jobs in place.
+    #[serde(default)]
+    pub(super) trusted_providers: CowMap<(UserId, ProviderId), ()>,
+    /// The users who have ever claimed an agent or allowed a provider to run their jobs in place.
+    #[serde(default)]
+    pub(super) in_place_users: CowMap<UserId, ()>,
 }
 
-impl_root!(Workers { workers, provider_classes, ready, in_grace, allowed_providers, outvoted; classes, ready_counts });
+impl_root!(Workers {
+    workers, provider_classes, ready, in_grace, allowed_providers, outvoted, trusted_providers, in_place_users;
+    classes, ready_counts
+});
 
 impl Index<AgentId> for Workers {
     type Output = Worker;
@@ -105,9 +114,9 @@ impl Workers {
             && self.refusal(id, demand).is_none()
     }
 
-    /// Returns whether [`Workers::meets`] would hold for a new agent of a provider.
+    /// Returns whether [`Workers::meets`] would hold for a new agent of a provider's pool.
     pub(crate) fn would_meet(&self, provider: ProviderId, offer: &Capabilities, cpus: u32, demand: &Demand) -> bool {
-        let class = AgentClass::of(offer, provider);
+        let class = AgentClass::of(offer, provider, offer.commands.named_owner());
         offer.resources(cpus).covers(demand.resources())
             && class.meets(demand)
             && self.class_refusal(&class, demand).is_none()
@@ -264,8 +273,8 @@ impl Workers {
 
     /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
-        let Worker { provider, class: old_class, .. } = &self[e.agent];
-        let new_class = AgentClass::of(&e.capabilities, *provider);
+        let Worker { provider, class: old_class, claimant, .. } = &self[e.agent];
+        let new_class = AgentClass::of(&e.capabilities, *provider, *claimant);
         // The agent's old class no longer counts if the agent was its only member.
         let remaining_classes = self
             .provider_classes
@@ -288,18 +297,31 @@ impl Workers {
         }
     }
 
+    fn enter_class(&mut self, id: AgentId, capabilities: &Capabilities) {
+        let Worker { provider, claimant, .. } = self[id];
+        let class = self.classes.acquire(AgentClass::of(capabilities, provider, claimant));
+        self.ready_counts.resize(self.classes.len() as usize, 0);
+        self.leave_class(id);
+        *self.provider_classes.get_or_default((provider, class)) += 1;
+        self.update(id, |worker| worker.class = Some(class));
+    }
+
+    /// Records that a user vouches for an agent, which has these `capabilities` if it has ever connected.
+    pub(crate) fn claim(&mut self, id: AgentId, user: UserId, capabilities: &Capabilities) {
+        self.update(id, |worker| worker.claimant = Some(user));
+        self.in_place_users.set_member(user, true);
+        if self[id].class.is_some() {
+            self.enter_class(id, capabilities);
+        }
+    }
+
     /// Starts an agent's session, with the class and the capacity that it declares now.
     pub(super) fn connect(&mut self, e: &AgentJoined, now: Now) {
         let index = now.index;
         let at = now.clocks();
         self.disconnect(e.agent, now.elapsed);
-        let provider = self[e.agent].provider;
-        let class = self.classes.acquire(AgentClass::of(&e.capabilities, provider));
-        self.ready_counts.resize(self.classes.len() as usize, 0);
-        self.leave_class(e.agent);
-        *self.provider_classes.get_or_default((provider, class)) += 1;
+        self.enter_class(e.agent, &e.capabilities);
         self.update(e.agent, |worker| {
-            worker.class = Some(class);
             worker.is_connected = true;
             worker.is_draining = false;
             worker.freed_by = index;

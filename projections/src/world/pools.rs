@@ -77,6 +77,7 @@ impl World {
             .commands
             .projects
             .iter()
+            .filter(|entry| CommandConsent::owner_in(entry).is_none())
             .filter(|entry| existing.is_none_or(|existing| !existing.contains(entry)));
         added.find(|entry| {
             let given = CommandConsent { projects: vec![entry.to_string()], ..CommandConsent::default() };

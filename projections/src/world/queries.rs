@@ -157,12 +157,13 @@ impl World {
     /// Returns what is known about a job's shards before any are planned.
     pub fn demand_of(&self, job: &JobSubmitted, adapter: &dyn Adapter) -> Demand {
         let consent = adapter.policy(&job.spec).tasks.map(|tasks| tasks.consent);
-        let consent = consent.map(|Consent { network, secrets, volumes }| ConsentNeeded {
+        let consent = consent.map(|Consent { network, secrets, volumes, in_place }| ConsentNeeded {
             project: job.project,
             project_name: self.tenants.project(job.project).map(|project| project.name.clone()).unwrap_or_default(),
             network,
             secrets,
             volumes,
+            in_place,
         });
         let mut demand = Demand { consent, ..Demand::of_job(job) };
         if let Some(tasks) = adapter.tasks() {

@@ -86,6 +86,8 @@ struct RunState {
     unsaved_time: Duration,
     /// Whether the program may yet save a checkpoint, or has saved one.
     may_checkpoint: bool,
+    /// Whether a program that runs in place may have started.
+    is_unrepeatable: bool,
 }
 
 /// What an executor needs to know if it keeps processes between shards.
@@ -316,6 +318,15 @@ impl Attempt {
             return None;
         }
         state.gauge.sample(self.lease, state.started?.elapsed())
+    }
+
+    pub(crate) fn set_unrepeatable(&self, is_unrepeatable: bool) {
+        self.state().is_unrepeatable = is_unrepeatable;
+    }
+
+    /// Returns whether the task must not run again, so that no failure may be blamed on this machine.
+    pub(crate) fn is_unrepeatable(&self) -> bool {
+        self.state().is_unrepeatable
     }
 
     pub(crate) fn set_may_checkpoint(&self, may_checkpoint: bool) {

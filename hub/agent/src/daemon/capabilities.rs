@@ -61,7 +61,9 @@ fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> C
     let Some(isolation) = isolation else { return CommandConsent::default() };
     let unconfined = !isolation.confines_files();
     if allowed.projects.is_empty() || (unconfined && !allowed.unconfined) {
-        return CommandConsent::default();
+        // The owner's jobs in place need no sandbox.
+        let projects = Vec::from_iter(allowed.named_owner().map(CommandConsent::owner_entry));
+        return CommandConsent { projects, ..CommandConsent::default() };
     }
     CommandConsent { projects: sorted(allowed.projects.clone()), unconfined, ..allowed.clone() }
 }

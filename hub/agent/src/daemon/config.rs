@@ -111,6 +111,7 @@ impl AgentConfig {
             cache_bytes: self.cache_bytes(),
             gpus: self.gpus.clone(),
             allows_network: self.commands.network,
+            owner: self.commands.named_owner(),
             secrets: self.secrets.clone(),
             volumes: self.volumes.clone(),
             launcher: self.launcher.clone(),

@@ -57,6 +57,8 @@ pub struct TaskConfig {
     pub(crate) cache_bytes: u64,
     pub(crate) gpus: Arc<gpus::Inventory>,
     pub(crate) allows_network: bool,
+    /// The user whose jobs in place run without a sandbox.
+    pub(crate) owner: Option<forge_event::UserId>,
     pub(crate) secrets: Secrets,
     pub(crate) volumes: Volumes,
     pub(crate) launcher: Vec<String>,

@@ -1,4 +1,5 @@
-//! The folders that an agent's owner offers to tasks. The hub learns only the names of those that are available.
+//! The folders that an agent's owner offers to tasks. The hub learns which are available, and where the writable
+//! ones are.
 
 use super::secrets::{offered, split_project};
 use crate::attempt::Attempt;
@@ -8,10 +9,10 @@ use crate::runner::writable::{can_be_redirected, exposed_software};
 use crate::runner::{Mount, NOBODY, SandboxPolicy, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
 use forge_event::FailureCode;
-use forge_event::limits::WORDS_MAX;
+use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_kernels::host::Stop;
 use rustix::fs::{Access, access};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -163,8 +164,27 @@ impl Volumes {
         self.available.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns what [`CommandConsent::volumes`](forge_event::CommandConsent::volumes) lists. If they do not all fit,
+    /// names come before paths.
     pub(crate) fn names(&self) -> Vec<(String, String)> {
-        self.available().keys().cloned().collect()
+        let available = self.available();
+        let writable = available.iter().filter(|(_, volume)| volume.mount.is_writable);
+        let paths = writable.map(|((project, _), volume)| (project.clone(), volume.mount.source.clone()));
+        let all = available.keys().cloned().chain(paths).filter(|(_, name)| name.len() <= NAME_BYTES_MAX);
+        Vec::from_iter(BTreeSet::from_iter(all.take(WORDS_MAX)))
+    }
+
+    /// Returns every available volume of an attempt's project, writable if possible, and also at its real path.
+    pub(crate) fn all_for(&self, attempt: &Attempt) -> Vec<Volume> {
+        let mut volumes = BTreeMap::new();
+        for Declared { name, .. } in self.declared.iter().map(Arc::as_ref) {
+            let find = |name: String| self.select(&[name], attempt).ok()?.pop();
+            let Some(mut volume) = find(format!("{name}{WRITABLE}")).or_else(|| find(name.clone())) else { continue };
+            volumes.insert(volume.mount.target.clone(), volume.clone());
+            volume.mount.target.clone_from(&volume.mount.source);
+            volumes.insert(volume.mount.target.clone(), volume);
+        }
+        volumes.into_values().collect()
     }
 
     /// Returns the paths of all volumes, available or not.
@@ -180,7 +200,7 @@ impl Volumes {
     pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<Volume>, Stop> {
         let find = |wanted: &String| {
             let volume = offered(&self.available(), wanted, attempt).cloned();
-            volume.filter(Volume::is_in_place).ok_or_else(|| {
+            volume.filter(Volume::is_unchanged).ok_or_else(|| {
                 let detail = format!("the volume `{wanted}` is not available on this agent");
                 Stop::failed(FailureCode::VolumeNotProvided, detail)
             })
@@ -190,6 +210,12 @@ impl Volumes {
 }
 
 impl Volume {
+    /// Returns whether tasks can change a folder through this volume.
+    pub(crate) fn can_change(&self, folder: &Path) -> bool {
+        let is_inside = |path: &Path| path.starts_with(&self.mount.source);
+        self.mount.is_writable && is_inside(folder) && folder.canonicalize().map_or(true, |real| is_inside(&real))
+    }
+
     fn can_be_written(&self) -> bool {
         access(self.mount.source.as_str(), Access::WRITE_OK).is_ok()
     }
@@ -206,7 +232,7 @@ impl Volume {
     }
 
     /// Returns whether the volume's path still leads to the folder that was last found there.
-    fn is_in_place(&self) -> bool {
+    fn is_unchanged(&self) -> bool {
         let source = Path::new(&self.mount.source);
         mounts::responds(source) && source.metadata().is_ok_and(|folder| (folder.dev(), folder.ino()) == self.identity)
     }
@@ -261,6 +287,6 @@ mod tests {
         std::os::unix::fs::symlink("/etc", root.path().join("out/a/link")).expect("create a link");
         let findings = volumes.refresh(&policy);
         assert!(findings[0].summary.ends_with("inside a writable one"), "{findings:?}");
-        assert_eq!(Vec::from_iter(volumes.names().into_iter().map(|(_, name)| name)), ["out", "out:rw"]);
+        assert_eq!(Vec::from_iter(volumes.names().into_iter().map(|(_, name)| name))[1..], ["out", "out:rw"]);
     }
 }

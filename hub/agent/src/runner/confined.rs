@@ -1,6 +1,6 @@
 //! The confined process: gives up its privileges once, then runs one task after another.
 
-use super::message::{self, End, Profile, Ready, Report};
+use super::message::{self, Context, End, Profile, Ready, Report};
 use super::request::{Action, Isolation, ProcessSpec, on_path};
 use super::{netcdf, platform};
 use forge_adapters::command::checkpoint;
@@ -61,6 +61,13 @@ fn confine(profile: &Profile) -> io::Result<()> {
     platform::confine(profile)?;
     if profile.isolation != Isolation::Host && (getuid().is_root() || geteuid().is_root()) {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));
+    }
+    let Some(commands) = &profile.commands else { return Ok(()) };
+    if let Some(folder) = &commands.folder {
+        std::env::set_current_dir(folder).context(&format!("enter {folder}"))?;
+    }
+    if let Some(mask) = commands.umask {
+        rustix::process::umask(Mode::from_raw_mode(mask as _));
     }
     Ok(())
 }

@@ -74,6 +74,9 @@ pub struct CommandProfile {
     pub image: Option<String>,
     /// The further paths at which [`HOME`] and folders of [`WORK`] are mounted.
     pub client: ClientPaths,
+    /// The folder in which tasks start instead of [`WORK`].
+    pub folder: Option<String>,
+    pub umask: Option<u32>,
 }
 
 impl CommandProfile {

@@ -60,6 +60,9 @@ pub struct Access {
     /// The folder of an unpacked image, which replaces the system's programs and libraries.
     pub image: Option<String>,
     pub client: ClientPaths,
+    /// The folder of this machine in which tasks start, if they run in place.
+    pub folder: Option<String>,
+    pub umask: Option<u32>,
 }
 
 /// The inputs that all tasks of a workspace have.
@@ -196,6 +199,8 @@ impl Workspace {
             mounts,
             image,
             client,
+            folder: access.folder,
+            umask: access.umask,
         });
         // The runner creates mount points in the home and temporary directories, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;

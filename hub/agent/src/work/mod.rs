@@ -67,6 +67,8 @@ pub(crate) struct Work {
     send_at: Option<Instant>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
+    /// The latest tasks that have run in place without a result. If that report is lost, the hub sends the lease again.
+    unrepeatable: VecDeque<LeaseId>,
     pub running_file: RunningFile,
     /// Cloned for each compute task.
     report_sender: mpsc::Sender<Report>,
@@ -107,6 +109,7 @@ impl Work {
             events: VecDeque::new(),
             send_at: None,
             successors: BTreeMap::new(),
+            unrepeatable: VecDeque::new(),
             running_file,
             report_sender,
             reports,
@@ -143,6 +146,9 @@ impl Work {
         if self.running.contains_key(&assign.lease) {
             self.successors.insert(assign.lease, assign);
             return None;
+        }
+        if self.unrepeatable.contains(&assign.lease) {
+            return Some(outcome(Err(Stop::failed(FailureCode::Lost, "the agent has run it, but has no result"))));
         }
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let executor = if is_accepted { self.registry.find(&assign.kind, assign.adapter_version) } else { None };
@@ -410,6 +416,12 @@ impl Work {
             return;
         }
         let outcome = match result {
+            Err(stop) if host.attempt().is_some_and(Attempt::is_unrepeatable) => {
+                self.unrepeatable.truncate(PRESENTED_MAX);
+                self.unrepeatable.push_front(lease);
+                let detail = if let Stop::Failed { detail, .. } = stop { detail } else { String::new() };
+                outcome(Err(Stop::failed(FailureCode::Lost, detail)))
+            }
             // During shutdown, hand a failed task back to the hub instead of reporting the failure. The signal that is
             // stopping the agent may also have killed the task's sandbox or installer.
             Err(_) if host.is_task() && self.shutdown.has_begun() => handed_back(SHUTTING_DOWN),

@@ -201,8 +201,9 @@ fn run(shard: &ReadyShard) -> Result<Vec<u8>, Stop> {
         let mut host = shard.host.clone();
         match catch_unwind(AssertUnwindSafe(|| shard.executor.run(&shard.payload, &mut host))) {
             Ok(result) => return result,
+            Err(_) if host.attempt().is_some_and(|attempt| attempt.is_unrepeatable()) => break,
             Err(_) => tracing::error!(lease = %shard.lease, kind = shard.executor.kind(), "an executor panicked"),
         }
     }
-    Err(Stop::failed(FailureCode::Panicked, "the executor panicked twice"))
+    Err(Stop::failed(FailureCode::Panicked, "the executor panicked"))
 }

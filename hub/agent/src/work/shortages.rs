@@ -134,13 +134,15 @@ fn judge(
             (matches!(code, FailureCode::Killed | FailureCode::SandboxUnavailable), detail.clone())
         }
         // A task that has lost its lease only has to deliver its logs.
-        (Ok(bytes), Some(task)) if !task.is_revoked() => match TaskResult::decode(bytes).map(|result| result.outcome) {
-            Some(Outcome::Raised(exception)) => (false, exception),
-            Some(outcome @ (Outcome::Exited(1..) | Outcome::Signalled(_))) => {
-                (KILLED.contains(&outcome), stderr_tail(task))
+        (Ok(bytes), Some(task)) if !task.is_revoked() && !task.is_unrepeatable() => {
+            match TaskResult::decode(bytes).map(|result| result.outcome) {
+                Some(Outcome::Raised(exception)) => (false, exception),
+                Some(outcome @ (Outcome::Exited(1..) | Outcome::Signalled(_))) => {
+                    (KILLED.contains(&outcome), stderr_tail(task))
+                }
+                _ => return result,
             }
-            _ => return result,
-        },
+        }
         _ => return result,
     };
     if was_killed && confirms(FailureCode::AgentOutOfMemory) {

@@ -15,8 +15,19 @@ use serde_json::{Value, json};
 use std::marker::PhantomData;
 
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
-const WITHOUT_FLAG: [&str; 10] =
-    ["kind", "image", "conda", "wheels", "spec", "after", "inputs", "failed_only", "shard_cells", "expect_plan"];
+const WITHOUT_FLAG: [&str; 11] = [
+    "kind",
+    "in_place",
+    "image",
+    "conda",
+    "wheels",
+    "spec",
+    "after",
+    "inputs",
+    "failed_only",
+    "shard_cells",
+    "expect_plan",
+];
 /// The rare fields, which `forge run` sets with `--set`.
 pub const SETTINGS: [&str; 11] = [
     "agent_retries",
@@ -67,7 +78,7 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
             let flags = items.iter().map(|item| format!("--{} {}", name(field.name), shell_word(&output::text(item))));
             flags.reduce(|all, flag| all + " " + &flag)
         }
-        (Value::Bool(true), _) => Some(format!("--{}", name(field.name))),
+        (value, _) if value == true || field.name == "in_place" => Some(format!("--{}", name(field.name))),
         (value, _) => Some(format!("--{} {}", name(field.name), shell_word(&written(field, value)))),
     };
     fields.iter().filter_map(flag).collect()

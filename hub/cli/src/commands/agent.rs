@@ -4,6 +4,7 @@ use super::local::block;
 use super::{agents, service};
 use crate::arguments::global::Global;
 use crate::local::{agent, signal};
+use crate::session::{Session, contexts};
 use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE};
 use crate::terminal::logging::init_logging;
 use crate::terminal::output;
@@ -12,15 +13,18 @@ use forge_agent::executors::gpus::{Inventory, Machine};
 use forge_agent::machine::Allocation;
 use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored, location};
 use forge_api::agent::AgentStatus;
-use forge_client::{Body, parse_json};
-use forge_event::Gpus;
+use forge_api::cluster::Version;
+use forge_client::{Body, Request, RetryPolicy, parse_json};
 use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX};
+use forge_event::{AgentId, CommandConsent, Gpus};
+use forge_protocol::Token;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Size limit of each cache if the agent uses the default data directory, whose disk is not dedicated to it.
@@ -155,7 +159,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             agents::print_status(global.format, &parse_json::<Body<AgentStatus>>(status.as_bytes())?);
             Ok(0)
         }
-        Verb::Run(options) => run_agent(options),
+        Verb::Run(options) => run_agent(global, options),
         Verb::Install { name, options } => service::install_agent(global.format, &name, options),
         Verb::Manage(_) => unreachable!("handled with a client"),
     }
@@ -176,7 +180,7 @@ fn allow_open_files() {
 }
 
 /// Claims a data directory, and runs an agent until it stops or loses the directory's lock.
-fn run_agent(options: Options) -> CommandResult {
+fn run_agent(global: &Global, options: Options) -> CommandResult {
     allow_open_files();
     let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
     if let Some(time_left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
@@ -186,6 +190,7 @@ fn run_agent(options: Options) -> CommandResult {
     let runtime = Runtime::new().map_err(anyhow::Error::from)?;
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
+    let needs_owner = options.commands.in_place && options.commands.pool_user.is_none();
     let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
     let (mut config, mut data) = if let Some(chosen) = options.data.clone() {
         // Check the options before claiming the directory, so that an invalid command leaves it untouched.
@@ -197,14 +202,49 @@ fn run_agent(options: Options) -> CommandResult {
     };
     config.is_ephemeral = data.is_ephemeral();
     let outcome = runtime.block_on(async {
+        let owner =
+            if needs_owner { Some(name_owner(global, &mut config, lifecycle.token.as_ref()).await?) } else { None };
+        let (connected, identities) = watch::channel(AgentId::default());
+        let fleet = forge_agent::Fleet::default();
+        let running = fleet.run(config, lifecycle, stop_requests, |id| _ = connected.send_replace(id));
         tokio::select! { biased;
-            ended = agent::run(config, lifecycle, stop_requests) => ended.map_err(|error| run_failure(error, &data)),
+            ended = running => ended.map_err(|error| run_failure(error, &data)),
+            failed = announce_each(identities, owner) => failed,
             lock_error = data.keep_locked() => Err(agent::claim_failure(lock_error)),
         }
     });
     // A DNS lookup that hangs must not hold up the exit.
     runtime.shutdown_timeout(AGENT_EXIT_TIMEOUT);
     outcome.map(|()| 0)
+}
+
+/// Makes the user of the current context an agent's owner, and returns their session.
+async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&Token>) -> Result<Session, Failure> {
+    const FIX: &str = "`--in-place` needs your own context for the agent's hub; see `forge context list`";
+    let (_, context) = contexts::resolve(global).map_err(|failure| failure.with_fix(FIX))?;
+    let session = Session::new(&context, global.clone())?;
+    let user = session.user().await.map_err(|failure| failure.with_fix(FIX))?;
+    // On another hub, the same ID is another user's.
+    let hub: Version = session.client.json(Request::get("/version")).await?;
+    let cluster = Stored::load(&config.data).map(|stored| stored.cluster).ok().or(token.map(|token| token.cluster));
+    if cluster.map(|cluster| cluster.hex()) != Some(hub.cluster) {
+        return Err(Failure::usage("the current context is for another hub than the agent's").with_fix(FIX));
+    }
+    config.commands.projects.push(CommandConsent::owner_entry(user));
+    session.client.set_retry_policy(RetryPolicy::Unlimited);
+    Ok(session)
+}
+
+/// Announces each identity under which the agent connects, once its owner has claimed it.
+async fn announce_each(mut identities: watch::Receiver<AgentId>, owner: Option<Session>) -> Result<(), Failure> {
+    while identities.changed().await.is_ok() {
+        let id = *identities.borrow_and_update();
+        if let Some(owner) = &owner {
+            owner.client.claim_agent(id).await?;
+        }
+        agent::announce(id);
+    }
+    Ok(())
 }
 
 /// Checks the options, and returns the configuration of an agent in the directory `data`.

@@ -44,7 +44,7 @@ pub enum TopLevel {
     },
     /// Run your own program on the cluster: once, or for each row of a table
     Run(run::RunOptions),
-    /// Run a Slurm batch script in a copy of the current folder
+    /// Submit a Slurm batch script, as `sbatch` does
     Sbatch(run::Sbatch),
     /// Pin container images and conda packages
     #[command(subcommand)]

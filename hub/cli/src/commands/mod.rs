@@ -53,10 +53,6 @@ pub fn run(cli: Cli) -> CommandResult {
             .with_fix("to change one project's retention or quota, use `forge project set PROJECT`"));
     }
     match command {
-        TopLevel::Sbatch(script) => {
-            let command = TopLevel::Run(script.to_run(global.format)?);
-            run(Cli { global, command })
-        }
         TopLevel::Context(verb) => context::run(&global, verb),
         TopLevel::Join { invitation } => local::block(invite::join(global, &invitation))?,
         TopLevel::Dev(args) => local::run_dev(&global, args),
@@ -137,6 +133,7 @@ async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
 async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
     match command {
         TopLevel::Run(options) => run::run(session, &options).await,
+        TopLevel::Sbatch(script) => run::sbatch::run(session, &script).await,
         TopLevel::Software(crate::software::Verb::Resolve(options)) => crate::software::resolve(session, options).await,
         TopLevel::Submit(submit) => job::submit(session, submit).await,
         TopLevel::Watch(argument) => job::watch(session, &argument.id).await,
@@ -165,7 +162,6 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Context(_)
         | TopLevel::Completions { .. }
         | TopLevel::Join { .. }
-        | TopLevel::Sbatch(_)
         | TopLevel::Dev(_)
         | TopLevel::Demo(_)
         | TopLevel::Doctor(_)

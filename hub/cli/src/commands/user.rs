@@ -11,6 +11,7 @@ use forge_api::project::{Key, KeyState};
 use forge_api::user::{User, UserChangeRequest};
 use forge_client::{Body, Client, Request, encode};
 use forge_event::UserRole;
+use reqwest::Method;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -23,16 +24,22 @@ pub enum Verb {
         #[arg(long)]
         all: bool,
     },
-    /// Rename a user, or change their role
+    /// Rename a user, change their role, or choose who may run your jobs in place
     Set {
-        /// User name or ID
+        /// User name or ID, or `self`
         user: String,
         /// The new name
-        #[arg(long, required_unless_present = "role")]
+        #[arg(long, required_unless_present_any = ["role", "consent"], conflicts_with = "consent")]
         name: Option<String>,
         /// An administrator manages the project's users, its policy and everybody's jobs
-        #[arg(long, value_parser = UserRole::ALL.map(UserRole::name))]
+        #[arg(long, value_parser = UserRole::ALL.map(UserRole::name), conflicts_with = "consent")]
         role: Option<String>,
+        /// Let this provider's agents run your jobs in place, and so see your environment
+        #[arg(long, value_name = "PROVIDER", group = "consent")]
+        allow_provider: Option<String>,
+        /// Withdraw that consent, also from running tasks
+        #[arg(long, value_name = "PROVIDER", group = "consent")]
+        disallow_provider: Option<String>,
     },
     /// Remove a user: revoke their keys, cancel their unfinished jobs, and keep their results
     Remove {
@@ -67,11 +74,25 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print_list(path, usize::MAX, COLUMNS).await
         }
         Verb::List { user: Some(user), .. } => session.print(Request::get(path_of(&user)?), COLUMNS).await,
-        Verb::Set { user, name, role } => {
+        Verb::Set { user, allow_provider: Some(provider), .. } => {
+            set_consent(session, &user, Method::PUT, &provider).await
+        }
+        Verb::Set { user, disallow_provider: Some(provider), .. } => {
+            set_consent(session, &user, Method::DELETE, &provider).await
+        }
+        Verb::Set { user, name, role, .. } => {
             session.print(Request::patch(path_of(&user)?, &UserChangeRequest { name, role }), COLUMNS).await
         }
         Verb::Remove { user, dry_run } => remove(session, &user, dry_run).await,
     }
+}
+
+async fn set_consent(session: &Session, user: &str, method: Method, provider: &str) -> CommandResult {
+    if user != "self" {
+        return Err(Failure::usage("users choose their providers themselves").with_fix("use `forge user set self`"));
+    }
+    let request = Request { method, ..Request::get(format!("/v1/users/self/providers/{}", encode(provider))) };
+    session.print::<User>(request, &[field!("ID", id), field!("NAME", name), field!("PROVIDERS", providers)]).await
 }
 
 /// Returns the IDs and names of a user's unfinished jobs.

@@ -2,6 +2,7 @@
 
 use crate::arguments::flags;
 use crate::terminal::output::{join, shell_word, to_json};
+use forge_adapters::command::in_place::ENVIRONMENT;
 use forge_adapters::command::{Axis, KIND, Spec, TaskOptions};
 use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
@@ -81,7 +82,7 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));
     options.extend(spec.checkpoint.iter().map(|path| ("checkpoint", path.clone())));
     // Show only the variables' names. Their values may be secrets, which should not appear on a shared screen.
-    options.extend(spec.env.keys().map(|name| ("env", name.clone())));
+    options.extend(spec.env.keys().filter(|name| *name != ENVIRONMENT).map(|name| ("env", name.clone())));
     if spec.seed > 0 {
         options.push(("set", format!("seed={}", spec.seed)));
     }

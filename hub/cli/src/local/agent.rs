@@ -9,12 +9,11 @@ use forge_adapters::command::WRITABLE;
 use forge_agent::Pythons;
 use forge_agent::executors::{Secrets, Volumes, split_project};
 use forge_agent::runner::{SandboxMode, SandboxPolicy};
-use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location};
+use forge_agent::{AgentConfig, ClaimError, DataDir, RunOptions, Stored, location};
 use forge_api::agent::AllowedCommands;
-use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
+use forge_event::{AgentId, CommandConsent, UserId};
 use forge_protocol::Token;
-use futures::Stream;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -146,6 +145,12 @@ pub struct Commands {
     /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
     #[arg(long, value_name = "PROJECT", value_parser = project)]
     pub allow_project: Vec<String>,
+    /// Run your own jobs in place, in any folder and without a sandbox; this needs your API key, and a shared disk
+    #[arg(long)]
+    pub in_place: bool,
+    /// The user of `--in-place`, if their pool has started this agent and so vouches for it
+    #[arg(long, hide = true, value_name = "USER", value_parser = |text: &str| text.parse::<UserId>().map_err(|_| "expected a user's ID"))]
+    pub pool_user: Option<UserId>,
     /// Let commands use the network if their job asks for it
     #[arg(long, requires = "allow_project")]
     allow_network: bool,
@@ -188,7 +193,12 @@ impl Commands {
     pub fn variable_names(&self, policy: &SandboxPolicy) -> Vec<String> {
         let from_environment = self.secret.iter().filter(|secret| !secret.contains('='));
         let secrets = from_environment.filter_map(|secret| secret.rsplit(':').next()).map(String::from);
-        secrets.chain(forge_agent::executors::variable_names(policy)).collect()
+        let context: &[&str] =
+            if self.in_place { &["FORGE_CA", "FORGE_CONTEXT", "FORGE_KEY", "FORGE_URL"] } else { &[] };
+        secrets
+            .chain(context.iter().map(ToString::to_string))
+            .chain(forge_agent::executors::variable_names(policy))
+            .collect()
     }
 
     /// Returns what an agent on another machine will offer with these options, if it also allows `project`.
@@ -210,8 +220,11 @@ impl Commands {
         for volume in &self.volume {
             let name = full_name(volume)?;
             volumes.push(name.clone());
-            // A writable volume is listed twice, so that it matches requests for both read-only and write access.
-            if volume.ends_with(WRITABLE) {
+            // A writable volume also matches requests for write access, and jobs in place.
+            if let Some((_, path)) = volume.strip_suffix(WRITABLE).and_then(|volume| volume.split_once('=')) {
+                let (project, _) = name.rsplit_once(':').unwrap_or_default();
+                let path = Path::new(path).canonicalize().unwrap_or_else(|_| path.into());
+                volumes.push(format!("{project}:{}", path.display()));
                 volumes.push(name + WRITABLE);
             }
         }
@@ -236,6 +249,7 @@ impl Commands {
         config.pythons = pythons(&self.python, &mut config.policy)?;
         config.volumes = Volumes::read(&self.volume, &projects, &config.policy).map_err(Failure::usage)?;
         config.commands = CommandConsent { projects, network, ..CommandConsent::default() };
+        config.commands.projects.extend(self.pool_user.map(CommandConsent::owner_entry));
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.sandbox = self.sandbox;
         if !config.commands.projects.is_empty() {
@@ -299,18 +313,8 @@ pub fn enrolled_directory(chosen: Option<PathBuf>) -> Result<PathBuf, Failure> {
     }
 }
 
-/// Runs an agent until it stops. Prints a JSON line once it is connected.
-///
-/// # Errors
-/// Fails if the agent cannot start, or stops without being asked to.
-pub async fn run(
-    config: AgentConfig,
-    options: RunOptions,
-    stop_requests: impl Stream<Item = ()> + Unpin,
-) -> Result<(), RunError> {
-    let ready = |agent: forge_event::AgentId| {
-        systemd::set_status(systemd::READY);
-        output::json(&json!({"ready": true, "agent": agent.to_string(), "pid": std::process::id()}));
-    };
-    Fleet::default().run(config, options, stop_requests, ready).await
+/// Tells systemd, and prints as a JSON line, that an agent is connected.
+pub fn announce(agent: AgentId) {
+    systemd::set_status(systemd::READY);
+    output::json(&json!({"ready": true, "agent": agent.to_string(), "pid": std::process::id()}));
 }

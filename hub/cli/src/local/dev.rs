@@ -16,6 +16,7 @@ use forge_api::project::{NewKey, Project};
 use forge_api::requests::{
     CreditsRequest, EnrolmentRequest, InviteRequest, KeyRequest, ProjectRequest, ProviderRequest,
 };
+use forge_api::user::User;
 use forge_client::{Client, Request};
 use forge_event::{CommandConsent, Scope};
 use forge_hub::Hub;
@@ -120,7 +121,8 @@ impl Dev {
         client.send(Request::get("/v1/cluster")).await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
-        let agents = start_agents(options, &client, &state.project, pythons, policy).await?;
+        let owner = forge_local_cluster::client(vec![nodes[0].url()], "", &state.key)?;
+        let agents = start_agents(options, &client, &owner, &state.project, pythons, policy).await?;
         let ready = Ready {
             context: context.into(),
             url: nodes[0].url(),
@@ -223,10 +225,11 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     Ok(state)
 }
 
-/// Starts the agents, enrolling those that are new, and waits until all have connected.
+/// Starts the agents, enrolling those that are new, and waits until all have connected. `owner` has the dev key.
 async fn start_agents(
     options: &DevOptions,
     client: &Client,
+    owner: &Client,
     project: &str,
     pythons: &Pythons,
     mut policy: SandboxPolicy,
@@ -240,6 +243,8 @@ async fn start_agents(
 
     let agent_count = options.agents as u32;
     let task_agent_count = options.task_agents.min(agent_count);
+    // The dev key may have been revoked.
+    let user = owner.json::<User>(Request::get("/v1/users/self")).await.ok().and_then(|user| user.id.parse().ok());
     let fleet = Fleet::default();
     let mut agents = Vec::new();
     for (number, directory) in (1..).zip(directories) {
@@ -274,6 +279,9 @@ async fn start_agents(
             config.sandbox = options.sandbox;
             config.sandbox.check(&policy, &config.volumes.paths()).map_err(anyhow::Error::msg)?;
         }
+        if runs_tasks {
+            config.commands.projects.extend(user.map(CommandConsent::owner_entry));
+        }
         config.policy = policy.clone();
         agents.push(fleet.start(config).await?);
     }
@@ -281,6 +289,13 @@ async fn start_agents(
         tokio::time::timeout(START_TIMEOUT, agent.ready())
             .await
             .context("timed out waiting for an agent to connect")??;
+    }
+    if user.is_some() {
+        for agent in &agents[..task_agent_count as usize] {
+            if let Err(error) = owner.claim_agent(agent.agent_id()).await {
+                tracing::warn!(%error, "an agent cannot run jobs in place");
+            }
+        }
     }
     Ok(agents)
 }

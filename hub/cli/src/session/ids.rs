@@ -4,9 +4,11 @@
 
 use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::join;
+use forge_adapters::command::BATCH_LAUNCHER;
 use forge_api::group::GroupId;
 use forge_api::job::Job;
-use forge_client::{Client, path};
+use forge_api::task::Task;
+use forge_client::{Client, Request, path};
 use forge_event::ShardId;
 use serde::Deserialize;
 
@@ -102,6 +104,9 @@ impl Resource {
             let fix = format!("name one of the jobs in `forge jobs --group {text}`");
             return Err(Failure::usage(format!("{text} is a group, but this needs a single job")).with_fix(fix));
         }
+        if is_job && let Some(id) = batch_job(client, text).await? {
+            return Ok(id);
+        }
         let newest = async |filter: &str, value: Option<&str>, count: usize| {
             let owner = if is_job { Some("self".into()) } else { None };
             let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from)), ("owner", owner)]);
@@ -175,10 +180,34 @@ pub async fn subject(client: &Client, text: Option<String>) -> Result<Option<Str
     }
 }
 
-/// Resolves a job or shard argument, such as `j1842.17`, `last.17` or `ocean.17`.
+/// Returns the ID of the job for which `forge sbatch` has printed this number, if there is one.
+async fn batch_job(client: &Client, number: &str) -> Result<Option<String>, Failure> {
+    let Ok(number) = number.parse::<u64>() else { return Ok(None) };
+    let job: Job = match client.json(Request::get(format!("/v1/jobs/j{number}"))).await.map_err(Failure::from) {
+        Err(failure) if failure.exit == NOT_FOUND => return Ok(None),
+        job => job?,
+    };
+    let launcher = job.request.as_ref().and_then(|request| request.get("spec")?["env"].get(BATCH_LAUNCHER));
+    Ok(launcher.map(|_| job.id.clone()))
+}
+
+/// Returns the ID of the task that has this index in a batch job's array.
+async fn array_task(client: &Client, job: &str, index: &str) -> Result<String, Failure> {
+    let tasks = client.list::<Task>(&format!("/v1/jobs/{job}/tasks"), usize::MAX).await?.data;
+    let task = tasks.iter().find(|task| task.params.get("index").is_some_and(|value| value == index));
+    let task = task.ok_or_else(|| Failure::not_found(format!("{job} has no task with the array index `{index}`")))?;
+    Ok(format!("{job}.{}", task.task))
+}
+
+/// Resolves a job or shard argument, such as `j1842.17`, `last.17`, `ocean.17` or Slurm's `1842_3`.
 pub async fn job_or_shard(client: &Client, text: &str) -> Result<String, Failure> {
     if text.parse::<ShardId>().is_ok() {
         return Ok(text.into());
+    }
+    if let Some((number, index)) = text.split_once('_')
+        && let Some(job) = batch_job(client, number).await?
+    {
+        return array_task(client, &job, index).await;
     }
     match text.rsplit_once('.') {
         Some((name, shard)) if !shard.is_empty() && shard.bytes().all(|b| b.is_ascii_digit()) => {

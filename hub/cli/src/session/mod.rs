@@ -12,7 +12,7 @@ use crate::terminal::output::{self, Column};
 use contexts::Context;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
 use forge_client::{Body, Client, Config, Request, RetryPolicy};
-use forge_event::{Digest, Timestamp};
+use forge_event::{Digest, Timestamp, UserId};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -72,6 +72,12 @@ impl Session {
         if self.client.retry_policy() == RetryPolicy::Limited {
             self.client.set_retry_policy(RetryPolicy::OnceAccepted);
         }
+    }
+
+    /// Returns the ID of the key's user.
+    pub async fn user(&self) -> Result<UserId, Failure> {
+        let user: forge_api::user::User = self.client.json(Request::get("/v1/users/self")).await?;
+        user.id.parse().map_err(|_| anyhow::anyhow!("the hub has sent an invalid user ID").into())
     }
 
     /// Returns those of the blobs that the project does not have. With `claim`, the others are kept for the next job.

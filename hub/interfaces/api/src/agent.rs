@@ -63,7 +63,8 @@ pub struct AllowedCommands {
     pub unconfined: bool,
     /// The secrets that the owner provides, as `PROJECT:NAME`.
     pub secrets: Vec<String>,
-    /// The volumes that the owner offers, as `PROJECT:NAME`, and also as `PROJECT:NAME:rw` if they are writable.
+    /// The volumes that the owner offers, as `PROJECT:NAME`, and also as `PROJECT:NAME:rw` and `PROJECT:PATH` if they
+    /// are writable.
     pub volumes: Vec<String>,
 }
 

@@ -80,7 +80,7 @@ fn task_fields() -> impl Iterator<Item = Field> {
     // A retry cannot change the software, because the job's requirements are derived from it.
     TaskOptions::fields()
         .into_iter()
-        .filter(|field| !matches!(field.name, "image" | "conda" | "wheels"))
+        .filter(|field| !matches!(field.name, "image" | "conda" | "wheels" | "in_place"))
         .chain(retry_only_fields)
 }
 

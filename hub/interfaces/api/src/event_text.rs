@@ -159,6 +159,9 @@ fn details_from_fields(event: Event) -> Option<String> {
                 format!("Task {task} settled: {} outvoted by {}", list(&outvoted), list(&agreeing))
             }
         }
+        Event::AgentClaimed(e) => format!("Claimed by {}", e.user),
+        Event::UserConsentSet(e) if e.is_allowed => format!("Allowed {} to run their jobs in place", e.provider),
+        Event::UserConsentSet(e) => format!("Stopped {} from running their jobs in place", e.provider),
         Event::AgentCleared(AgentCleared { project, .. }) => format!("Cleared for the unchecked work of {project}"),
         Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
             format!("Task {shard} will move from {agent} to {target} unless it has started")

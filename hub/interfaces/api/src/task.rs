@@ -266,7 +266,8 @@ impl TaskFailure {
         let failure = TaskFailure::new;
         match result.outcome {
             Outcome::NotStored(why) => failure(Cause::QuotaExceeded, &why),
-            Outcome::Interrupted | Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),
+            Outcome::Interrupted => failure(Cause::Lost, "was stopped when its agent shut down, and is not repeated"),
+            Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),
             Outcome::Exited(code) => {
                 TaskFailure { exit_code: Some(code), ..failure(Cause::Exit, &format!("exited with code {code}")) }
             }

@@ -43,6 +43,9 @@ pub struct User {
     pub state: UserState,
     /// IDs of the user's keys and invitations that still work.
     pub keys: Vec<String>,
+    /// IDs of the providers that the user allows to run their jobs in place.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub providers: Vec<String>,
 }
 
 fn role_named(name: Option<String>) -> Option<UserRole> {

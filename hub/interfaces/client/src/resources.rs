@@ -83,6 +83,16 @@ impl Client {
         self.send(Request { method: Method::PUT, ..Request::get(path) }).await.map(drop)
     }
 
+    /// Confirms that an agent, which names the key's user as its owner, is theirs.
+    ///
+    /// # Errors
+    /// If the hub rejects the request, or no node responds in time.
+    pub async fn claim_agent(&self, agent: forge_event::AgentId) -> Result<()> {
+        self.send(Request { method: Method::PUT, ..Request::get(format!("/v1/users/self/agents/{agent}")) })
+            .await
+            .map(drop)
+    }
+
     /// Returns the whole log in the archive format. Use [`Client::stream`] for one that may not fit in memory.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from ..errors import ForgeWarning
 from ..functions import _calls, _memmaps, _pickling
+from ..project._host import SHARED_DISK
 from . import _pool
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         options = self._options
         self.terminate()
         self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
-        self._workers.sender.reduce = _memmaps.share if caller.host else None
+        self._workers.sender.reduce = _memmaps.share if caller.host not in (None, SHARED_DISK) else None
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 

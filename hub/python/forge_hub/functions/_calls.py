@@ -20,7 +20,7 @@ from ..files._inputs import Inputs, PathLike, listed, output_path, prepare_in_pl
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
 from ..project import _environment, _roots
-from ..project._host import Host
+from ..project._host import SHARED_DISK, Host
 from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
@@ -67,6 +67,8 @@ class Caller:
             pins_packages = False
         self.transport = transport
         self.host = host
+        #: The `in_place` of an earlier job that this caller continues.
+        self.in_place: Mapping[str, Any] | None = None
         self.options = {name: value for name, value in options.items() if value is not None}
         self.batch_size: int | None = self.options.pop("batch_size", None)
         self.send = _options.as_list(self.options.pop("send", ()))
@@ -84,6 +86,12 @@ class Caller:
         self.pin = pins_packages
         self.packages: list[str] | None = None
         self.use_packages(self.options.pop("packages", None))
+        if self.options.pop("in_place", False):
+            for name in ("workdir", "packages", "image", "conda", "verify"):
+                if options.get(name) not in (None, False, "none"):
+                    raise TypeError(f"`{name}` does not apply to calls that run in place")
+            self.host = host or SHARED_DISK
+            self.pin = False
         for name, given in software.items():
             self.options[name] = _program.resolve(transport, name, given, _environment.python_version())
         if host:
@@ -98,6 +106,8 @@ class Caller:
 
     def folder(self) -> Path:
         """Return the local folder that the folder of a call stands for."""
+        if self.in_place:
+            return Path(self.in_place["folder"])
         return Path(self.workdir or ".").expanduser().resolve()
 
     def use_packages(self, packages: Any) -> None:
@@ -131,6 +141,10 @@ class Caller:
         caller = copy.copy(self)
         if first.get("image") or first.get("conda"):
             caller.host = None
+            caller.pin = False
+        caller.in_place = first.get("in_place")
+        if caller.in_place:
+            caller.host = SHARED_DISK
             caller.pin = False
         caller.outputs = {name: first[name] for name in self.outputs}
         caller.workdir_place = first.get("workdir")
@@ -180,6 +194,9 @@ class Sender:
         self._folder = caller.folder()
         #: The working directory's path on a worker, or empty if calls have none.
         self.workdir_place = caller.workdir_place or ""
+        if caller.host is SHARED_DISK and not caller.in_place:
+            self.fields["in_place"] = SHARED_DISK.mark(self._folder, transport.json("GET", "/v1/users/self")["id"])
+            self.env = SHARED_DISK.environment() | dict(self.env or {})
         if caller.host:
             prepare_in_place(caller.inputs, [os.path.join(caller.workdir or "", path) for path in outputs])
             self.inputs = Inputs((), ())
@@ -341,7 +358,7 @@ class Sender:
             batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
-            options = {"name": name} | caller.options | overrides
+            options = {"name": name} | caller.options | {"env": self.env} | overrides
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
             # An argument has to succeed, even if `after_any` names it too.
             after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]

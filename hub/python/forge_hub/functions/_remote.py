@@ -282,7 +282,7 @@ def _adopt_context(work: str) -> None:
     if "environ" in _context:
         import multiprocessing
 
-        multiprocessing.current_process().authkey = bytes.fromhex(_context["authkey"])
+        multiprocessing.current_process().authkey = bytes.fromhex(_context["authkey"]) or os.urandom(32)
         sys.path[2:2] = _context["path"]
         sys.argv = _context["argv"]
         for name, value in _context["environ"].items():

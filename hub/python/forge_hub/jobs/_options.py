@@ -113,6 +113,8 @@ class TaskOptions(JobOptions, total=False):
         Names of environment variables that the agent's owner provides, and that the hub never sees.
     volumes : str or sequence of str
         Folders that the agent's owner offers, as ``"NAME"`` or ``"NAME:rw"``. Each is in the working directory.
+    in_place : bool
+        Run in the current folder itself, with your environment and interpreter, on machines that share its disk.
     image : str or path
         A container image in a registry or an archive. For a function, it needs your minor version of Python.
     conda : str, path, or a sequence of them
@@ -129,6 +131,7 @@ class TaskOptions(JobOptions, total=False):
     env: Mapping[str, str] | None
     secrets: Sequence[str] | None
     volumes: str | Sequence[str] | None
+    in_place: bool | None
     image: str | os.PathLike[str] | None
     conda: str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | None
     network: bool | None

@@ -113,7 +113,9 @@ def submit(
     flags = [*_flags(options), *flags]
     with tempfile.TemporaryDirectory(prefix="forge-") as folder:
         for number, axis in enumerate(_axes(each)):
-            flags += [f"--each={axis}"] if isinstance(axis, str) else _table(axis, Path(folder, f"each-{number}.csv"))
+            table = Path(folder, f"each-{number}.csv")
+            values, *inputs = [f"--each={axis}"] if isinstance(axis, str) else _table(axis, table)
+            flags += [values] if options.get("in_place") else [values, *inputs]
         status = _program.run(transport, ["run", "--detach", "-o", "json", *flags, "--", *argv])
     return dict(json.loads(status))
 
@@ -141,6 +143,8 @@ def package_flags(packages: Paths | bool) -> list[str]:
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
     options = dict(options)
+    if options.pop("in_place", None):
+        yield "--in-place"
     yield from (f"--set=optional_outputs={os.fspath(path)}" for path in listed(options.pop("optional_outputs", None)))
     yield from (f"--set={name}" for name in sorted(_options.PROGRAM_SETTINGS) if options.pop(name, None))
     for name, value in _options.convert(options).items():

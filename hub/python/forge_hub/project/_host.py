@@ -1,15 +1,22 @@
-"""What the workers of `local` inherit from this process, as those of a process pool would."""
+"""What the workers of `local`, and those that run in place, inherit from this process."""
 
 from __future__ import annotations
 
+import base64
 import multiprocessing
 import os
+import re
 import sys
+import tempfile
+import zlib
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from ..errors import warn
 from . import _environment
+
+_NOT_UTF8 = re.compile("[\ud800-\udfff]")
 
 
 class Host:
@@ -47,3 +54,40 @@ class Host:
         self._sources |= sources
         self._roots |= roots
         return {"path": path + sorted(self._roots.difference(path)), "edits": self._edits}
+
+
+class SharedDisk(Host):
+    """Describes this process to workers on other machines, which share its folder and its interpreter."""
+
+    def process(self, overridden: Collection[str], folder: Path) -> dict[str, Any]:
+        # Colleagues can read this description, so the variables and the arguments travel privately instead.
+        return super().process(overridden, folder) | {"environ": {}, "argv": sys.argv[:1], "authkey": ""}
+
+    @staticmethod
+    def environment() -> dict[str, str]:
+        """Return the entry of `env` that has this process's variables, except Forge's, Slurm's and SSH's."""
+        entries = []
+        for name, value in sorted(os.environ.items()):
+            if _NOT_UTF8.search(name + value):
+                warn(f"calls do not get the variable {name!r}, which is not UTF-8")
+            elif not name.startswith(("FORGE_", "SLURM_", "SSH_")):
+                entries.append(f"{name}={value}")
+        return {"SUBMIT_ENVIRONMENT": base64.b64encode(zlib.compress("\0".join(entries).encode())).decode()}
+
+    @staticmethod
+    def mark(folder: Path, user: str) -> dict[str, Any]:
+        """Leave a token by which agents recognise a folder, and return the `in_place` of a spec."""
+        token = os.urandom(16).hex()
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK
+        with open(os.open(folder / f".forge-disk-{os.getuid()}", flags, 0o644), "wb", buffering=0) as file:
+            os.fchmod(file.fileno(), 0o644)
+            length = file.write(f"{token}\n".encode())
+            marker = f"{os.getuid()}:{os.fstat(file.fileno()).st_ino}:{file.tell() - length}:{token}"
+        # `os.umask` could read the mask only by changing it, for all threads.
+        with tempfile.TemporaryDirectory() as scratch:
+            os.mkdir(f"{scratch}/probe")
+            umask = ~os.stat(f"{scratch}/probe").st_mode & 0o777
+        return {"folder": str(folder), "marker": marker, "user": user, "umask": umask, "python": sys.executable}
+
+
+SHARED_DISK = SharedDisk({})

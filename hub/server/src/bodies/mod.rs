@@ -19,6 +19,6 @@ pub use explanation::explanation;
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};
 pub use live::live_usage;
 pub use pool::{pool, pool_warnings};
-pub use project::{blob, key, project, project_retention, quota};
+pub use project::{blob, key, project, project_retention, providers_of_user, quota};
 pub use task::{attempt_failure, task, task_failure, task_remedies, task_result};
 pub use usage::usage;

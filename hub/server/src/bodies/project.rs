@@ -135,3 +135,8 @@ pub fn project_retention(id: ProjectId, world: &World) -> Option<ProjectRetentio
         effective_period: world.retention_of(id).map(show_period),
     })
 }
+
+/// Returns the IDs of the providers that a user allows to run their jobs in place.
+pub fn providers_of_user(world: &World, user: forge_event::UserId) -> Vec<String> {
+    world.scheduler.workers().trusted_providers(user).map(|provider| provider.to_string()).collect()
+}

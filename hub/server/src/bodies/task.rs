@@ -69,7 +69,7 @@ pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
         RowOutcome::Abandoned(why) => {
             let cause = match why {
                 Abandonment::Reported(_) => Cause::NotStarted,
-                Abandonment::Lost { .. } | Abandonment::Crashed => Cause::Lost,
+                Abandonment::Lost { .. } | Abandonment::Crashed | Abandonment::InPlace(..) => Cause::Lost,
                 Abandonment::Disputed => Cause::Disputed,
                 Abandonment::Unconfirmed => Cause::Unconfirmed,
             };

@@ -63,11 +63,9 @@ impl JobCache {
             let job = world.jobs.get(lease.job)?;
             let task = lease.shard;
             let stage = job.stage_of(task)?;
-            let consent = stage
-                .demand
-                .consent
-                .as_ref()
-                .filter(|consent| !(consent.secrets.is_empty() && consent.volumes.is_empty()));
+            let consent = stage.demand.consent.as_ref().filter(|consent| {
+                !(consent.secrets.is_empty() && consent.volumes.is_empty() && consent.in_place.is_none())
+            });
             let grant = world.scheduler.leases().find(agent, lease);
             Some(TaskTerms {
                 attempt: grant.map_or(lease.attempt, |grant| grant.number),

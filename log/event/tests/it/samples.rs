@@ -446,6 +446,8 @@ pub fn events() -> Vec<Event> {
             hub_share: Credits(27_777),
         }
         .into(),
+        forge_event::AgentClaimed { agent, user: forge_event::UserId(9) }.into(),
+        forge_event::UserConsentSet { user: forge_event::UserId(9), provider: ProviderId(12), is_allowed: true }.into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

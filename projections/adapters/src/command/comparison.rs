@@ -3,6 +3,7 @@
 //! Tasks are paired by their parameters. A pair then has to agree in all that its plans give the program, except for
 //! limits on memory and time, and modification times.
 
+use super::in_place::InPlace;
 use super::tasks::{Layout, PlanHead};
 use super::tree::TREE_FACTOR;
 use super::{EntryKind, InputFile, Invocation, Program, Spec, TaskOptions, TreeEntry, WRITABLE, manifest};
@@ -56,6 +57,9 @@ pub fn not_compared(spec: &Spec) -> Vec<String> {
 pub fn outside_data(options: &TaskOptions) -> Vec<String> {
     let volumes = options.volumes.iter().map(|volume| format!("the volume `{}`", volume.trim_end_matches(WRITABLE)));
     let mut names: Vec<String> = volumes.collect();
+    if let Some(in_place) = &options.in_place {
+        names.push(format!("the folder `{}`", in_place.folder));
+    }
     if options.network {
         names.push("data on the network".into());
     }
@@ -117,8 +121,9 @@ impl Planned {
     pub fn shared_change(&self, earlier: &Planned) -> Option<Change> {
         let new = self.program.spec();
         let old = earlier.program.spec();
-        let [access, old_access] =
-            [&new.options, &old.options].map(|options| (options.network, &options.secrets, &options.volumes));
+        let [access, old_access] = [&new.options, &old.options].map(|options| {
+            (options.network, &options.secrets, &options.volumes, options.in_place.as_ref().map(InPlace::place))
+        });
         // Each kind of change is paired with whether that setting is unchanged.
         first_change([
             (

@@ -13,6 +13,7 @@ pub(crate) mod contents;
 pub(crate) mod fields;
 mod folders;
 mod grid;
+pub mod in_place;
 mod links;
 pub mod manifest;
 mod needs;
@@ -122,6 +123,14 @@ impl Adapter for Command {
         }
         if let Some(parsed) = &parsed {
             parsed.options.check(&parsed.env, parsed.packages.is_some(), &mut faults);
+            let of_copies = [
+                ("workdir", parsed.workdir),
+                ("inputs", parsed.inputs.is_some() || !parsed.task_inputs.is_empty()),
+                ("outputs", parsed.all_outputs().next().is_some()),
+                ("checkpoint", !parsed.checkpoint.is_empty()),
+                ("speculate", parsed.speculate),
+            ];
+            parsed.options.check_not_in_place(&of_copies, &mut faults);
             if parsed.python.is_some() && parsed.packages.is_none() {
                 let fix = "add `packages`, which may be empty";
                 faults.add("/spec/python", FailureCode::NotApplicable, "`python` applies only to `packages`", fix);
@@ -171,6 +180,7 @@ impl Adapter for Command {
                 | FailureCode::InterpreterNotFound
                 | FailureCode::ArgumentsTooLong
                 | FailureCode::GlobsTooLong
+                | FailureCode::FolderNotShared
                 | FailureCode::UnsafePath
                 | FailureCode::InputMismatch
                 | FailureCode::InputsTooLarge
@@ -259,6 +269,10 @@ impl TaskAdapter for Command {
     }
 
     fn plan_with_files(&self, spec: &[u8], trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+        if trees.iter().any(|files| !files.is_empty()) && parse_checked::<Spec>(spec).options.in_place.is_some() {
+            let detail = "a job that runs in place cannot get another job's files; save them into its folder";
+            return Err(Fault::new(FailureCode::NotApplicable, detail));
+        }
         plan::plan(spec, trees, blobs)
     }
 

@@ -1,6 +1,7 @@
 //! The options of every job with tasks, be they commands or Python calls.
 
 use super::fields::{TASKS_MAX, formatted};
+use super::in_place::{ENVIRONMENT, InPlace};
 use super::software::{Format, Software, Wheel};
 use crate::faults::Faults;
 use crate::fields::{Type, duration, list};
@@ -53,6 +54,10 @@ crate::described! {
         /// Folders that the agent's owner offers; write NAME:rw to change one. Each appears in the task's folder under its
         /// name, and at its own path.
         volumes: Vec<String> = with_default(list(volume(), 0..=WORDS_MAX), json!([])),
+        /// Run in the submitter's own folder, with their environment. A task that may have started is repeated only
+        /// as `retries` and `max_memory_bytes` ask.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        in_place: Option<InPlace> = optional(Type::Object(InPlace::fields())),
         /// A container image, which takes the place of the agent's own software.
         image: Option<Software> = optional(Type::Object(Software::fields())),
         /// A conda environment, which comes before the agent's own software.
@@ -111,12 +116,18 @@ impl TaskOptions {
                 self.software().map(|(format, software)| format.capability(&software.architecture)),
             ),
             tasks: Some(TaskPolicy {
-                consent: Consent { network, secrets: self.secrets.clone(), volumes: self.volumes.clone() },
+                consent: Consent {
+                    network,
+                    secrets: self.secrets.clone(),
+                    volumes: self.volumes.clone(),
+                    in_place: self.in_place.as_ref().map(InPlace::place),
+                },
                 metering: Metering { time_limit, grace_period },
                 retries,
                 max_failures,
                 max_memory_bytes,
-                batch_size_max,
+                // If a batch were lost, nobody would know which of its tasks had started.
+                batch_size_max: if self.in_place.is_some() { 1 } else { batch_size_max },
                 has_warm_workers: false,
                 is_stdout_a_log: false,
             }),
@@ -125,7 +136,9 @@ impl TaskOptions {
 
     /// Names an option through which a task can depend on its machine, or affect its own copies.
     pub(crate) fn unrepeatable(&self) -> Option<&'static str> {
-        if self.network {
+        if self.in_place.is_some() {
+            Some("tasks that run in place")
+        } else if self.network {
             Some("network access")
         } else if self.volumes.iter().any(|volume| volume.ends_with(WRITABLE)) {
             Some("writable volumes")
@@ -162,6 +175,17 @@ impl TaskOptions {
         has_packages: bool,
         faults: &mut Faults,
     ) {
+        let of_sandboxes = [
+            ("packages", has_packages),
+            ("image", self.image.is_some()),
+            ("conda", self.conda.is_some()),
+            ("volumes", !self.volumes.is_empty()),
+        ];
+        self.check_not_in_place(&of_sandboxes, faults);
+        if self.in_place.is_some() && !env.contains_key(ENVIRONMENT) {
+            let detail = "the job runs in place, but these tasks have no environment";
+            faults.add("/spec/env", FailureCode::MissingField, detail, "submit them in place too");
+        }
         if has_packages && self.software().is_some() {
             faults.add(
                 "/spec/packages",
@@ -189,6 +213,15 @@ impl TaskOptions {
         if let Some(name) = self.secrets.iter().find(|name| env.contains_key(*name)) {
             let detail = alloc::format!("`{name}` is both a secret and an environment variable");
             faults.add("/spec/secrets", FailureCode::OutOfRange, detail, "remove one of them");
+        }
+    }
+
+    /// Rejects those of the `fields` that are set, if the job runs in place.
+    pub(crate) fn check_not_in_place(&self, fields: &[(&str, bool)], faults: &mut Faults) {
+        for (name, _) in fields.iter().filter(|(_, is_set)| *is_set && self.in_place.is_some()) {
+            let detail = alloc::format!("`{name}` does not apply to a job that runs in place");
+            let fix = "remove it: each task runs once, with your own files and software";
+            faults.add(alloc::format!("/spec/{name}"), FailureCode::NotApplicable, detail, fix);
         }
     }
 

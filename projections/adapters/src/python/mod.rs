@@ -149,6 +149,7 @@ impl Adapter for Python {
         }
         if let Some(parsed) = &parsed {
             parsed.options.check(&parsed.env, parsed.packages.is_some(), &mut faults);
+            parsed.options.check_not_in_place(&[("outputs", parsed.has_outputs())], &mut faults);
         }
         // Reject duplicates, because the hub collects the values of every job that is listed.
         if parsed
@@ -198,8 +199,8 @@ impl Adapter for Python {
             tasks.has_warm_workers = true;
             tasks.is_stdout_a_log = true;
         }
-        // An image or a conda environment brings its own Python, so the agent need not have one.
-        if spec.options.software().is_some() {
+        // These bring their own Python, so the agent need not have one.
+        if spec.options.software().is_some() || spec.own_interpreter().is_some() {
             return policy;
         }
         let mut software = vec![format!("python-{}", spec.python)];
@@ -210,7 +211,7 @@ impl Adapter for Python {
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
-        matches!(code, FailureCode::EnvironmentFailed | FailureCode::InputsTooLarge)
+        matches!(code, FailureCode::EnvironmentFailed | FailureCode::InputsTooLarge | FailureCode::FolderNotShared)
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {

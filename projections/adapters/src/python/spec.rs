@@ -79,6 +79,11 @@ impl Spec {
         Tasks::numbered(count, "item", self.settings())
     }
 
+    /// Returns the path of the submitter's interpreter, if calls run in place with that.
+    pub fn own_interpreter(&self) -> Option<&str> {
+        self.options.in_place.as_ref()?.python.as_deref()
+    }
+
     /// Returns whether a call can have output files.
     pub fn has_outputs(&self) -> bool {
         self.workdir.is_some() || !self.outputs.is_empty() || !self.optional_outputs.is_empty()

@@ -2,7 +2,7 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::DurationMs;
+use forge_event::{DurationMs, UserId};
 use serde::{Deserialize, Serialize};
 
 /// When two honest agents return identical bytes for a shard.
@@ -53,6 +53,16 @@ pub struct Consent {
     pub secrets: Vec<String>,
     /// The volumes that the owner has to provide, with `:rw` after those that have to be writable.
     pub volumes: Vec<String>,
+    #[serde(default)]
+    pub in_place: Option<UserFolder>,
+}
+
+/// The folder in which tasks run in place, and the user whose environment they get.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
+pub struct UserFolder {
+    pub user: UserId,
+    /// An absolute path without links.
+    pub path: String,
 }
 
 /// How long a metered shard may run, and so be charged for.

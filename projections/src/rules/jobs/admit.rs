@@ -88,7 +88,9 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     check_verifiable(world, e, adapters)?;
     let accumulator_bytes = adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec));
     check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
-    check_schedulable(world, &world.demand_of(e, adapter), e.allow_wait)
+    let demand = world.demand_of(e, adapter);
+    crate::rules::consent::require_self(world, by, demand.in_place().map(|folder| folder.user))?;
+    check_schedulable(world, &demand, e.allow_wait)
 }
 
 /// Checks that a spec is valid and in canonical form, and refers to exactly these `inputs`.

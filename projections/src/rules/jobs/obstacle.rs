@@ -78,6 +78,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!("no agent provides all of the job's {what} for project `{name}` (missing: {})", names.join(", "));
         (detail, names.into_iter().map(remedy).collect())
     };
+    let refusal = if refusal == Refusal::Owner && needed.in_place.is_some() { Refusal::Folder } else { refusal };
     let (detail, remedies) = match refusal {
         Refusal::Owner => {
             let mut detail = format!("no agent's owner has allowed the commands of project `{name}`");
@@ -123,10 +124,22 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             );
             let offered = closest.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes);
             let offered = offered
-                .filter(|(entry, _)| CommandConsent::is_entry_for(entry, project, name))
+                .filter(|(entry, volume)| {
+                    CommandConsent::is_entry_for(entry, project, name) && !volume.starts_with('/')
+                })
                 .map(|(_, volume)| &**volume);
             let offered = Vec::from_iter(BTreeSet::from_iter(offered).into_iter().take(VOLUMES_LISTED_MAX)).join(", ");
             (if offered.is_empty() { detail } else { format!("{detail}; agents offer {offered}") }, remedies)
+        }
+        Refusal::Folder => (
+            "the job runs in place, but no agent is yours, or offers your folder in a writable volume".into(),
+            vec![Remedy::RunInCopy, Remedy::StartOwnAgent],
+        ),
+        Refusal::Submitter => {
+            let provider = closest.first().and_then(|id| world.agents.provider(world.agents[*id].provider));
+            let name = provider.map(|provider| provider.name.clone()).unwrap_or_default();
+            let detail = format!("provider `{name}` offers your folder, but may not have your environment");
+            (detail, vec![Remedy::TrustProvider(name), Remedy::RunInCopy, Remedy::StartOwnAgent])
         }
         Refusal::Quarantine => (
             format!("every agent that may run the commands of project `{name}` is quarantined or removed"),
@@ -218,7 +231,7 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
     let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, ever_connected) else { return Ok(()) };
     Err(match obstacle_of_pools(world, demand) {
         None => Rejection::Unschedulable { detail, remedies },
-        Some(pools_detail) if workers.any_has_connected() => {
+        Some(pools_detail) if workers.any_has_connected() || demand.in_place().is_some() => {
             let remedies = [Remedy::AdaptPool].into_iter().chain(remedies).collect();
             Rejection::Unschedulable { detail: format!("{pools_detail}; {detail}"), remedies }
         }

@@ -3,6 +3,7 @@
 use super::crashes;
 use super::retry::candidates;
 use crate::demand::Demand;
+use crate::rules::tasks::in_place;
 use crate::rules::tasks::machines::witnesses;
 use crate::rules::verification::outsiders;
 use crate::world::World;
@@ -16,6 +17,8 @@ pub enum Objection {
     Building,
     /// Another agent's outcome would say more about a task that has gone wrong.
     Failures,
+    /// The submitter's tasks in place keep failing on this agent.
+    FailingInPlace(AgentId),
     /// The task needs a second opinion, and this agent's would not count.
     NotIndependent,
     /// A verified task's result could not be compared within the agent's class of CPU.
@@ -24,7 +27,7 @@ pub enum Objection {
     Unsettled,
     /// The agent lacks the software builds that the job is pinned to, or may be pinned to.
     OtherBuilds,
-    /// The task has outlasted an agent, and would outlast this one too.
+    /// The task would probably outlast the agent.
     LeavesTooSoon,
     /// The agent has just failed the shard.
     AvoidedUntil(Timestamp),
@@ -50,7 +53,7 @@ pub(super) fn of_job(
     world: &World,
     (id, shard): (JobId, ShardIndex),
     demand: &Demand,
-    wake_at: impl Fn(Timestamp),
+    wake_at: impl Fn(Timestamp) + Copy,
 ) -> impl Fn(AgentId) -> Option<Objection> {
     let job = &world.jobs[id];
     let acceptable = LazyCell::new(move || outsiders::acceptable_builds(world, id, demand, wake_at));
@@ -66,7 +69,7 @@ pub(super) fn of_job(
         if world.scheduler.is_building(agent, id) {
             Some(Objection::Building)
         } else if job.has_tasks() {
-            (*of_task)(agent)
+            in_place::objection(world, (id, shard), agent, wake_at).or_else(|| (*of_task)(agent))
         } else if !has_builds(agent) {
             Some(Objection::OtherBuilds)
         } else {

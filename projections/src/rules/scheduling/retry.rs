@@ -15,8 +15,8 @@ use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, AttemptNumber, Diagnostic, Failure, FailureCode, JobId, JobLimit, ProviderId, RequeueReason,
-    Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
+    Abandonment, AgentId, AttemptLimit, AttemptNumber, Diagnostic, Failure, FailureCode, JobId, JobLimit, ProviderId,
+    RequeueReason, Runs, ShardAbandoned, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
 };
 
 /// The default of `limits.agent_retries`.
@@ -50,6 +50,10 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         d.emit(decision);
     }
 
+    if tasks::in_place::forbids_repeat(&d.world, &e, reported.as_ref()) {
+        let cause = Abandonment::InPlace(e.reason, reported);
+        return d.emit(ShardAbandoned { job: e.job, agent, shards: e.shards, cause });
+    }
     let lacked_disk = reported.as_ref().is_some_and(|reported| reported.code == FailureCode::InputsTooLarge);
     if lacked_disk && e.attempt < LAST_ATTEMPT && has_larger_disk(&d.world, &e, agent) {
         return;

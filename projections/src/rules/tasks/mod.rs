@@ -7,6 +7,7 @@
 pub(super) mod additions;
 pub(super) mod attempts;
 pub(super) mod cancel;
+pub(super) mod in_place;
 pub(super) mod interruptions;
 pub(super) mod machines;
 pub(super) mod phases;

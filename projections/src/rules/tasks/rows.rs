@@ -130,7 +130,10 @@ impl Finished {
         start: AttemptStart,
         outcome: &TaskOutcome,
     ) -> Option<RequeueReason> {
+        let runs_in_place = world.jobs[lease.job].in_place().is_some();
         let reason = match outcome.verdict {
+            TaskVerdict::Refused if runs_in_place => return None,
+            TaskVerdict::Preempted | TaskVerdict::Checkpointed(_) if runs_in_place => RequeueReason::TaskFailed,
             TaskVerdict::Refused if world.jobs[lease.job].blob_quota.was_awaited_since(start.index) => {
                 RequeueReason::OverQuota
             }
@@ -374,6 +377,7 @@ pub(super) fn abandon(world: &mut World, agent: AgentId, lease: LeaseId, cause: 
 /// Records a row, which ends its tasks.
 pub(super) fn finish(world: &mut World, mut row: TaskRow) {
     let id = row.job;
+    super::in_place::count_row(world, &row);
     world.scheduler.finish(id, &world.jobs[id], row.batch);
     world.jobs.finish_tasks(&mut row);
     world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));

@@ -134,6 +134,7 @@ impl Adapter for Fake {
                     network: spec["network"] == 1,
                     secrets: if spec["secret"] == 1 { vec!["TOKEN".into()] } else { Vec::new() },
                     volumes: Vec::new(),
+                    in_place: None,
                 },
                 metering: Metering {
                     time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),

@@ -13,6 +13,8 @@ pub struct Run {
     pub attempt_count: u64,
     /// The attempts that went wrong because of their machine.
     pub broken_attempt_count: u64,
+    /// How often a task's program was started again.
+    pub repeat_count: u64,
 
     /// The tasks that have no row, or have failed although their input is good.
     pub lost_count: u64,
@@ -35,6 +37,8 @@ impl Case {
             Some("the job neither ends nor says what it waits for")
         } else if !run.has_ended && self.is_satisfiable(run) {
             Some("the job waits although its sound machines suffice")
+        } else if self.mode == Mode::InPlace && run.repeat_count > 0 {
+            Some("a task has started twice in place")
         } else if self.program == Program::Random {
             (2 * run.set_aside_count_max >= self.machine_count).then_some("too many machines were set aside")
         } else if run.blamed_sound_count > 0 {
@@ -59,7 +63,7 @@ impl Case {
 
     fn must_catch_lies(self) -> bool {
         match self.mode {
-            Mode::None => false,
+            Mode::None | Mode::InPlace => false,
             // A sample can miss a machine that is sometimes right.
             Mode::Standard | Mode::Redundant => self.onset == Onset::Always,
             Mode::Critical | Mode::Quorum => true,
@@ -68,6 +72,9 @@ impl Case {
 
     /// Returns how many tasks the job may lose, or `None` if there is no bound.
     pub(super) fn lost_count_max(self, run: &Run) -> Option<u64> {
+        if self.mode == Mode::InPlace {
+            return Some(10 * self.broken_count * u64::from(self.cpus));
+        }
         // One provider's word against another's can expose a false success, but cannot say which one it is.
         let is_stalemate = self.breakage == Breakage::FalseSuccess
             && self.mode != Mode::None

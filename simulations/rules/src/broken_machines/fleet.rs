@@ -1,18 +1,20 @@
 //! Runs one job of the fleet matrix, and compares its rows with what its program does on a sound machine.
 
 use super::machine::{Machine, RIGHT_FIELDS};
-use super::{Case, Onset, Run};
+use super::{Case, Mode, Onset, Run};
 use crate::rng::SimRng;
 use crate::setup;
 use forge_adapters::Registry;
+use forge_adapters::command::in_place::{ENVIRONMENT, Marker};
 use forge_adapters::command::{self, TaskResult};
 use forge_event::{
-    AgentId, DurationMs, Event, JobId, LeaseExpired, LeaseId, LeaseRevoked, ProjectConsentSet, ShardIndex, Timestamp,
+    AgentClaimed, AgentId, DurationMs, Event, JobId, LeaseExpired, LeaseId, LeaseRevoked, ProjectConsentSet,
+    ShardIndex, Timestamp, UserConsentSet,
 };
 use forge_memory_hub::MemoryHub;
 use forge_memory_hub::facts::submission;
 use forge_projections::explain::{Explainer, Reason, Supplies};
-use forge_projections::genesis::PROJECT;
+use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_projections::{Adapters, RetiredChange, RowOutcome, TaskRow};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +114,7 @@ impl Fleet {
         let world = &self.hub.world;
         match event {
             Event::ShardAssigned(e) => {
-                let machine = self.machines.get_mut(&e.agent).expect("every agent is a machine");
+                let machine = self.machines.get_mut(&e.agent).expect("the impostor gets no tasks");
                 for shard in e.shards.iter() {
                     machine.enqueue(world, LeaseId { job: e.job, shard, attempt: e.attempt });
                 }
@@ -173,6 +175,8 @@ impl Fleet {
                 self.run.blamed_sound_count += u64::from(is_blamed);
             }
         }
+        let started = Vec::from_iter(self.machines.values().flat_map(|machine| &machine.started));
+        self.run.repeat_count = (started.len() - BTreeSet::from_iter(&started).len()) as u64;
         self.run.sound_provider_count = sound_providers.len() as u64;
     }
 }
@@ -202,12 +206,23 @@ fn enrol(hub: &mut MemoryHub, case: Case) -> BTreeMap<AgentId, Machine> {
         }
         machines.insert(agent, machine);
     }
+    if case.mode == Mode::InPlace {
+        // The user trusts one provider, and claims the other's machines, except for an impostor with the same offer.
+        hub.request(UserConsentSet { user: ADMIN, provider: providers[0], is_allowed: true }.into());
+        for &agent in machines.keys() {
+            if hub.world.agents[agent].provider != providers[0] {
+                hub.request(AgentClaimed { agent, user: ADMIN }.into());
+            }
+        }
+        let impostor = hub.enrol(providers[1], false);
+        hub.commit_one(Machine::new(impostor, case, rng, false).join());
+    }
     machines
 }
 
 fn submit(hub: &mut MemoryHub, case: Case) -> JobId {
     let adapter = Registry.newest(command::KIND).expect("commands are built in");
-    let spec = json!({
+    let mut spec = json!({
         "argv": ["sim"],
         "each": [{"name": "n", "from": 1, "to": case.task_count}],
         "seed": 1,
@@ -215,6 +230,12 @@ fn submit(hub: &mut MemoryHub, case: Case) -> JobId {
         "max_memory_bytes": 4_u64 << 30,
         "time_limit": format!("{}s", case.time_limit_ms() / 1000),
     });
+    if case.mode == Mode::InPlace {
+        let marker = Marker::default().encode();
+        spec["in_place"] = json!({"folder": "/users/ada", "marker": marker, "user": ADMIN.to_string(), "umask": 0});
+        spec["env"] = json!({ENVIRONMENT: ""});
+        spec["max_memory_bytes"].take();
+    }
     let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
     let mut job = submission(command::KIND, adapter.version(), spec, Some(case.mode.verify()));
     job.requirements.memory_bytes = 1 << 30;

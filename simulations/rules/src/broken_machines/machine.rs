@@ -1,15 +1,15 @@
 //! An agent that queues its tasks, reports on them, hands them back and signs its results like a real one.
 
-use super::{Breakage, Case, Onset, Program};
+use super::{Breakage, Case, Mode, Onset, Program};
 use crate::rng::SimRng;
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{
     AgentId, AgentJoined, AttemptStatus, AttemptsObserved, Capabilities, Checks, CommandConsent, DurationMs, Epoch,
-    Fact, FailureCode, LeaseId, Phase, ResultReceived, Runs, ShardReportedFailed, Timestamp,
+    Fact, FailureCode, LeaseId, Phase, ResultReceived, Runs, ShardIndex, ShardReportedFailed, Timestamp,
 };
 use forge_memory_hub::{MemoryHub, facts};
 use forge_projections::World;
-use forge_projections::genesis::PROJECT;
+use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use std::collections::BTreeMap;
 
@@ -42,6 +42,8 @@ pub(super) struct Machine {
     pub epoch: Epoch,
     pub attempt_count: u64,
     pub broken_attempt_count: u64,
+    /// The task of each attempt whose program has started.
+    pub started: Vec<ShardIndex>,
     /// The tasks in the queue, each with the time at which it is handed back, if it was prefetched.
     waiting: Vec<(LeaseId, Option<Timestamp>)>,
     running: BTreeMap<LeaseId, Attempt>,
@@ -59,6 +61,7 @@ impl Machine {
             epoch: 0,
             attempt_count: 0,
             broken_attempt_count: 0,
+            started: Vec::new(),
             waiting: Vec::new(),
             running: BTreeMap::new(),
             wakes_at: None,
@@ -67,12 +70,20 @@ impl Machine {
 
     /// Starts a session, and reports any tasks that were running as lost in a crash.
     pub fn join(&mut self) -> Fact {
-        let capabilities = Capabilities {
+        let mut capabilities = Capabilities {
             memory_bytes: 64 << 30,
             disk_bytes: 1 << 40,
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
             ..facts::capabilities()
         };
+        if self.case.mode == Mode::InPlace {
+            capabilities.commands.projects.push(CommandConsent::owner_entry(ADMIN));
+            capabilities.commands.volumes.push((PROJECT.to_string(), "/users".into()));
+            // After a power cut, an agent does not know what it was running.
+            if self.epoch % 2 == 1 {
+                self.running.clear();
+            }
+        }
         self.epoch += 1;
         let crashed = std::mem::take(&mut self.running).into_keys().collect();
         AgentJoined { crashed, ..facts::joined(self.id, self.epoch, self.case.cpus, capabilities) }.into()
@@ -98,6 +109,9 @@ impl Machine {
             let ends = now.after(self.duration_of(ending));
             self.running.insert(lease, Attempt { started: now, ends, ending });
             self.attempt_count += 1;
+            if !matches!(ending, Ending::Broken(Breakage::CannotStart | Breakage::Shortage | Breakage::HandBack)) {
+                self.started.push(lease.shard);
+            }
             self.broken_attempt_count += u64::from(matches!(ending, Ending::Broken(_)));
         }
         let next_report = Timestamp((now.0 + 1).next_multiple_of(PROGRESS_INTERVAL_MS));

@@ -44,12 +44,14 @@ pub enum Mode {
     Redundant,
     Critical,
     Quorum,
+    /// Unverified, and never repeated.
+    InPlace,
 }
 
 impl Mode {
     fn verify(self) -> Verify {
         match self {
-            Mode::None => Verify::None,
+            Mode::None | Mode::InPlace => Verify::None,
             Mode::Standard => Verify::Standard,
             Mode::Redundant => Verify::Redundant { percent: 30 },
             Mode::Critical => Verify::Critical,
@@ -59,7 +61,7 @@ impl Mode {
 
     fn providers_min(self) -> u64 {
         match self {
-            Mode::None | Mode::Standard | Mode::Redundant => 1,
+            Mode::None | Mode::InPlace | Mode::Standard | Mode::Redundant => 1,
             Mode::Critical => 2,
             Mode::Quorum => 3,
         }
@@ -134,7 +136,7 @@ pub struct Case {
 impl Case {
     /// Returns all of a seed's cells.
     pub fn matrix(seed: u64) -> Vec<Case> {
-        [Case::one_broken(seed), Case::many_broken(seed), Case::none_broken(seed)].concat()
+        [Case::one_broken(seed), Case::many_broken(seed), Case::none_broken(seed), Case::in_place(seed)].concat()
     }
 
     /// Returns cells with one broken machine that cover every pair of values, both with and without verification.
@@ -185,6 +187,20 @@ impl Case {
                 }
             }
         }
+        cases
+    }
+
+    /// Returns cells whose tasks run in place: one for each fault that can be noticed, and one for each program.
+    pub fn in_place(seed: u64) -> Vec<Case> {
+        let rng = &mut SimRng::of(seed, "in place");
+        let mut cases = Vec::new();
+        let mut draw =
+            || Case { mode: Mode::InPlace, provider_count: 2, task_count: 400, cpus: 4, ..Case::draw(seed, rng) };
+        for breakage in BREAKAGES.into_iter().filter(|it| !matches!(it, Breakage::CannotBuild | Breakage::FalseSuccess))
+        {
+            cases.push(Case { broken_count: 1, breakage, ..draw() });
+        }
+        cases.extend(PROGRAMS.map(|program| Case { program, ..draw() }));
         cases
     }
 

@@ -34,3 +34,12 @@ fn broken_machines_do_not_spoil_a_job() {
     }
     assert!(broken_attempt_count > 100, "only {broken_attempt_count} attempts went wrong");
 }
+
+#[test]
+fn tasks_in_place_start_once_and_no_machine_drains_their_queue() {
+    for case in Case::in_place(1) {
+        let run = case.run();
+        println!("{case}: {} lost", run.lost_count);
+        assert_eq!(case.violation(&run), None, "{case}: {run:?}");
+    }
+}

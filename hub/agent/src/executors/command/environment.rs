@@ -1,10 +1,11 @@
 //! The command line and the environment of a task, and the reason if it does not start.
 
+use super::sandboxes::Provided;
 use crate::attempt::Identity;
-use crate::executors::environments::Installed;
 use crate::executors::gpus;
 use crate::machine::disk;
 use crate::runner::{self, Isolation, ProcessSpec, SandboxPolicy, Workspace, readable};
+use forge_adapters::command::in_place::ENVIRONMENT;
 use forge_adapters::command::{InputFile, check_path};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
@@ -145,14 +146,23 @@ impl Environment {
         identity: Identity,
         reserved: Resources,
         visible_gpus: String,
-        software: Option<&Installed>,
+        provided: &Provided,
         workspace: &Workspace,
     ) -> ProcessSpec {
         let mut variables =
             BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cpus.to_string())));
         variables.extend(gpus::share_variables(reserved));
         let is_host = workspace.isolation() == Isolation::Host;
-        if is_host {
+        if let Some(submitter) = &provided.submitter {
+            let [.., own_scratch] = workspace.directories();
+            // The workspace's path can be too long for a socket.
+            let scratch = if is_host { crate::machine::temp_dir().display().to_string() } else { own_scratch };
+            variables.insert("TMPDIR".into(), scratch);
+            variables.insert(gpus::VARIABLE.into(), String::new());
+            variables = submitter.variables.clone().into_iter().chain(variables).collect();
+            variables.entry("PATH".into()).or_insert_with(|| self.search_path().into());
+            variables.entry("PYTHONUNBUFFERED".into()).or_insert_with(|| "1".into());
+        } else if is_host {
             variables.insert("PYTHONUNBUFFERED".into(), "1".into());
             variables.extend(crate::machine::variables().filter(|(name, _)| name != "FORGE_AGENT_TOKEN"));
         } else {
@@ -160,10 +170,11 @@ impl Environment {
             variables.extend(heap_sizes(reserved));
             // A job with its own image or conda environment gets that software's variables instead of the agent's,
             // whose search paths would mix in this machine's libraries.
-            variables.extend(software.map_or(&self.variables, |software| &software.variables).clone());
+            variables
+                .extend(provided.software.as_ref().map_or(&self.variables, |software| &software.variables).clone());
             variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
         }
-        variables.extend(own_variables.iter().cloned());
+        variables.extend(own_variables.iter().filter(|(name, _)| name != ENVIRONMENT).cloned());
         if workspace.has_image() && reserved.gpu_permille > 0 {
             for name in ["PATH", "LD_LIBRARY_PATH"] {
                 let paths = variables.entry(name.into()).or_default();
@@ -205,6 +216,7 @@ impl Environment {
             _ => FailureCode::ProgramNotStarted,
         };
         let why = match (errno, input_file) {
+            _ if workspace.runs_in_place() => errno.to_string(),
             (Errno::NOENT, None) if workspace.has_image() => {
                 "the image does not have it, or lacks its interpreter".into()
             }

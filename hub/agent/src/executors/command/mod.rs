@@ -5,6 +5,7 @@
 mod checkpoint;
 pub(super) mod denials;
 pub(super) mod environment;
+mod in_place;
 pub(super) mod outputs;
 mod sandboxes;
 mod undeclared;
@@ -134,6 +135,7 @@ impl Commands {
         }
         let mut access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);
         access.client = program.spec().client.clone().unwrap_or_default();
+        access.folder = program.spec().options.in_place.as_ref().map(|in_place| in_place.folder.clone());
         let inputs = SharedInputs {
             files: program.shared_inputs(),
             writable_folders: &key.writable_folders,
@@ -182,7 +184,7 @@ impl Commands {
                 outcome = failure;
             }
         }
-        self.sandboxes.check_disk(&outcome)?;
+        self.sandboxes.check_disk(&outcome, attempt)?;
         // CPU time is counted in ticks of 10 ms, which can overstate it for a very short task. Cap it at what all CPUs
         // could have used while the task ran.
         let cpu_time = report.cpu_time.min(report.duration * machine::cpus());
@@ -237,7 +239,7 @@ impl Executor for Commands {
 
         let sandboxes = &self.sandboxes;
         let options = &program.spec().options;
-        sandboxes.check_network(options.network)?;
+        sandboxes.check_network(options)?;
         let secrets = sandboxes.secrets.select(&options.secrets, attempt_of(host)?)?;
         invocation.env.extend_from_slice(&secrets);
         sandboxes.input_space.check(program.shared_inputs().iter().chain(&invocation.inputs))?;
@@ -275,6 +277,7 @@ impl Executor for Commands {
         attempt_of(host)?.set_may_checkpoint(can_checkpoint);
         let mut capture =
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
+        attempt_of(capture.host)?.set_unrepeatable(options.in_place.is_some());
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
         workspace.find_changes()?;
@@ -282,6 +285,10 @@ impl Executor for Commands {
         // If the program could not even be started, the workspace is untouched and can be reused. A misspelt program
         // name fails every task of a job, and should not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
+        if is_untouched {
+            attempt_of(host)?.set_unrepeatable(false);
+        }
+        let isolation = workspace.isolation();
         let mut found_outputs = Vec::new();
         let mut concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found_outputs);
         if let Ok(result) = &mut concluded
@@ -299,7 +306,7 @@ impl Executor for Commands {
             self.idle.put((key, workspace, program, provided));
         }
         if let Ok(result) = &concluded {
-            denials::explain(sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
+            denials::explain(isolation, &result.outcome, &logs)?;
         }
         let fields = fields(logs.of(Stream::Stdout))?;
         Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())

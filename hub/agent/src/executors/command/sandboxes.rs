@@ -1,7 +1,8 @@
 //! What the tasks of all kinds share on one agent.
 
 use super::environment::Environment;
-use crate::attempt::Identity;
+use super::in_place;
+use crate::attempt::{Attempt, Identity};
 use crate::executors::environments::{Environments, Installed};
 use crate::executors::gpus::{self, Assigned, Inventory};
 use crate::executors::python::interpreters::{Interpreter, Interpreters};
@@ -10,9 +11,10 @@ use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
 use crate::runner::{Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{Outcome, Spec, TaskOptions};
-use forge_event::{FailureCode, Resources};
+use forge_event::{FailureCode, Resources, UserId};
 use forge_kernels::host::{Host, Stop};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +26,15 @@ pub struct Provided {
     pub interpreter: Option<Arc<Interpreter>>,
     volumes: Vec<Volume>,
     has_network: bool,
+    pub(super) submitter: Option<Submitter>,
+}
+
+/// What a task that runs in place inherits.
+#[derive(Debug)]
+pub(super) struct Submitter {
+    pub variables: BTreeMap<String, String>,
+    umask: u32,
+    is_owner: bool,
 }
 
 impl Provided {
@@ -53,6 +64,7 @@ pub struct Sandboxes {
     pub interpreters: Interpreters,
     pub volumes: Volumes,
     allows_network: bool,
+    owner: Option<UserId>,
     is_interactive: bool,
     cpus: u32,
     /// The agent's total disk space, which is the limit for a task that has reserved none. 0 if unknown.
@@ -78,18 +90,24 @@ impl Sandboxes {
             gpus: config.gpus.clone(),
             secrets: config.secrets.clone(),
             allows_network: config.allows_network,
+            owner: config.owner,
             is_interactive: config.is_interactive,
             cpus: config.cpus,
             disk_bytes,
         }
     }
 
+    /// Returns whether a job runs in place for the agent's owner, and so without a sandbox.
+    fn is_owners(&self, options: &TaskOptions) -> bool {
+        options.in_place.as_ref().is_some_and(|in_place| Some(in_place.place().user) == self.owner)
+    }
+
     /// Checks that this agent allows network access, if the task wants it.
     ///
     /// # Errors
     /// `network_not_allowed`.
-    pub fn check_network(&self, is_wanted: bool) -> Result<(), Stop> {
-        if is_wanted && !self.allows_network {
+    pub fn check_network(&self, options: &TaskOptions) -> Result<(), Stop> {
+        if options.network && !self.allows_network && !self.is_owners(options) {
             return Err(Stop::failed(FailureCode::NetworkNotAllowed, "this agent does not allow the network"));
         }
         Ok(())
@@ -99,8 +117,12 @@ impl Sandboxes {
     ///
     /// # Errors
     /// `agent_disk_full` if that may be why a task has failed.
-    pub fn check_disk(&self, outcome: &Outcome) -> Result<(), Stop> {
-        if !outcome.is_success() && *outcome != Outcome::OutOfDisk && disk::is_full(&self.scratch) {
+    pub fn check_disk(&self, outcome: &Outcome, attempt: &Attempt) -> Result<(), Stop> {
+        if !outcome.is_success()
+            && !attempt.is_unrepeatable()
+            && *outcome != Outcome::OutOfDisk
+            && disk::is_full(&self.scratch)
+        {
             return Err(disk::full_fault("the task may have failed because of that").into());
         }
         Ok(())
@@ -110,20 +132,49 @@ impl Sandboxes {
     pub fn limits(&self, reserved: Resources, time: Duration, options: &TaskOptions) -> Limits {
         let mut limits = Limits::new(reserved, time);
         limits.grace_period = Duration::from_millis(options.grace_period.0);
-        if limits.disk_bytes.is_none() && self.disk_bytes > 0 {
+        if self.is_owners(options) {
+            limits.disk_bytes = None;
+        } else if limits.disk_bytes.is_none() && self.disk_bytes > 0 {
             limits.disk_bytes = Some(self.disk_bytes);
         }
         limits
     }
 
+    /// Returns the volumes that a job's tasks see. In place, these are all that their project has.
+    ///
+    /// # Errors
+    /// `volume_not_provided` or `folder_not_shared`.
+    pub fn volumes_of(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Vec<Volume>, Stop> {
+        let attempt = super::attempt_of(host)?;
+        let Some(place) = &options.in_place else { return self.volumes.select(&options.volumes, attempt) };
+        let mut volumes = Vec::new();
+        if !self.is_owners(options) {
+            volumes = self.volumes.all_for(attempt);
+            if !volumes.iter().any(|volume| volume.can_change(Path::new(&place.folder))) {
+                return Err(in_place::not_shared(place, "it is in no writable volume"));
+            }
+        }
+        in_place::check_folder(place, host)?;
+        Ok(volumes)
+    }
+
     /// Finds a job's volumes, and installs its software unless that has been done.
     ///
     /// # Errors
-    /// `volume_not_provided`, or see [`Environments::get`].
-    pub fn provide(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Provided, Stop> {
-        let attempt = super::attempt_of(host)?;
-        let project = attempt.placement().project;
-        let volumes = self.volumes.select(&options.volumes, attempt)?;
+    /// See [`Sandboxes::volumes_of`] and [`Environments::get`].
+    pub fn provide(
+        &self,
+        options: &TaskOptions,
+        variables: &BTreeMap<String, String>,
+        host: &mut dyn Host,
+    ) -> Result<Provided, Stop> {
+        let project = super::attempt_of(host)?.placement().project;
+        let volumes = self.volumes_of(options, host)?;
+        let mut submitter = None;
+        if let Some(place) = &options.in_place {
+            let variables = in_place::environment(variables)?;
+            submitter = Some(Submitter { variables, umask: place.umask, is_owner: self.is_owners(options) });
+        }
         if options.image.is_some() && !self.sandbox.for_software().isolation().has_namespaces() {
             return Err(Stop::failed(
                 FailureCode::SandboxUnavailable,
@@ -135,6 +186,7 @@ impl Sandboxes {
             interpreter: None,
             volumes,
             has_network: options.network,
+            submitter,
         })
     }
 
@@ -143,7 +195,7 @@ impl Sandboxes {
     /// # Errors
     /// See [`Sandboxes::provide`] and [`Interpreters::get`].
     pub fn provide_for_command(&self, spec: &Spec, host: &mut dyn Host) -> Result<Provided, Stop> {
-        let mut provided = self.provide(&spec.options, host)?;
+        let mut provided = self.provide(&spec.options, &spec.env, host)?;
         if let Some(packages) = spec.packages.as_deref() {
             let project = super::attempt_of(host)?.placement().project;
             let wheels = spec.options.wheels.as_deref().unwrap_or_default();
@@ -155,7 +207,13 @@ impl Sandboxes {
 
     /// Returns the level at which a job's tasks run.
     pub fn isolation(&self, provided: &Provided) -> Isolation {
-        if provided.software.is_some() { self.sandbox.for_software().isolation() } else { self.sandbox.isolation() }
+        if provided.submitter.as_ref().is_some_and(|submitter| submitter.is_owner) {
+            Isolation::Host
+        } else if provided.software.is_some() {
+            self.sandbox.for_software().isolation()
+        } else {
+            self.sandbox.isolation()
+        }
     }
 
     /// Returns what a task may use whose program has this `name` on the `PATH`.
@@ -170,6 +228,10 @@ impl Sandboxes {
             mounts: volumes.map(|volume| volume.mount.clone()).collect(),
             ..Access::default()
         };
+        if let Some(submitter) = &provided.submitter {
+            access.umask = Some(submitter.umask);
+            access.links.clear();
+        }
         if has_gpus {
             access.readable.extend(gpus::READABLE.map(PathBuf::from));
         }
@@ -229,18 +291,11 @@ impl Sandboxes {
         // An image or a conda environment has its own variables.
         if let Some(interpreter) = &provided.interpreter
             && provided.software.is_none()
+            && provided.submitter.is_none()
         {
             all_variables = interpreter.variables(self.environment.search_path(), workspace.isolation());
         }
         all_variables.extend_from_slice(variables);
-        self.environment.program(
-            argv,
-            &all_variables,
-            identity,
-            reserved,
-            visible_gpus,
-            provided.software.as_deref(),
-            workspace,
-        )
+        self.environment.program(argv, &all_variables, identity, reserved, visible_gpus, provided, workspace)
     }
 }

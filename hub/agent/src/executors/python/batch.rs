@@ -136,7 +136,11 @@ impl<'a> Batch<'a> {
         self.run_in(&mut process)?;
         let is_stopping = process.worker.is_interrupted || self.capture.stop_within().is_some();
         // What earlier calls have left behind may have failed the last one, so repeat that in a new process.
-        if self.suspects_leftovers && (was_used || self.earlier.count > 0) && !is_stopping {
+        if self.suspects_leftovers
+            && (was_used || self.earlier.count > 0)
+            && !is_stopping
+            && self.spec.options.in_place.is_none()
+        {
             drop(process);
             self.records.truncate(self.earlier.value_bytes);
             self.calls.truncate(usize::from(self.earlier.count) + 1);
@@ -313,6 +317,7 @@ impl<'a> Batch<'a> {
         };
         let request = serde_json::to_vec(&request).expect("a request is JSON");
         attempt_of(self.capture.host)?.commit_to_start()?;
+        attempt_of(self.capture.host)?.set_unrepeatable(self.spec.options.in_place.is_some());
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
 
         let start = Instant::now();

@@ -75,9 +75,10 @@ impl Calls {
         let WorkerKey { placement, reserved, gpus, spec, .. } = key;
         let sandboxes = &self.sandboxes;
         self.warm.make_room(*placement);
-        let mut provided = sandboxes.provide(&spec.options, capture.host)?;
+        let mut provided = sandboxes.provide(&spec.options, &spec.env, capture.host)?;
         let interpreter = match provided.software.clone() {
             Some(software) => Arc::new(Interpreter::within(software, &spec.python)?),
+            None if let Some(program) = spec.own_interpreter() => Arc::new(Interpreter::of_submitter(program)),
             None => sandboxes.interpreters.get(
                 placement.project,
                 Some(&spec.python),
@@ -164,7 +165,8 @@ impl Executor for Calls {
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, host.blobs())?;
-        self.sandboxes.check_network(spec.options.network)?;
+        self.sandboxes.check_network(&spec.options)?;
+        let volumes = self.sandboxes.volumes_of(&spec.options, host)?;
         let attempt = attempt_of(host)?;
         let lease = attempt.lease();
         let logs = attempt.capture(spec.options.log_limit_bytes);
@@ -174,7 +176,7 @@ impl Executor for Calls {
             submitter: attempt.terms().and_then(|terms| terms.submitter),
             reserved: host.resources(),
             gpus: self.sandboxes.gpus.assigned(attempt.placement().gpus, host.resources())?,
-            volumes: self.sandboxes.volumes.select(&spec.options.volumes, attempt)?,
+            volumes,
             spec: spec.clone(),
             is_verified: attempt.is_verified(),
         };
@@ -195,7 +197,7 @@ impl Executor for Calls {
             self.warm.put(key, process);
         }
         let (mut result, records, sums) = batch.finish()?;
-        self.sandboxes.check_disk(&result.outcome)?;
+        self.sandboxes.check_disk(&result.outcome, attempt_of(host)?)?;
         denials::explain(self.sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
         match records {
             Contents::Bytes(bytes) if bytes.len() <= INLINE_VALUE_BYTES_MAX => {

@@ -48,11 +48,13 @@ impl WorkerKey {
     /// Whether a process that was started for one of these can serve the other.
     fn matches(&self, other: &WorkerKey) -> bool {
         let owner = |key: &WorkerKey| (key.placement.incarnation, key.placement.project, key.submitter, key.reserved);
+        let in_place = |spec: &Spec| spec.options.in_place.clone().map(|it| (it.folder, it.umask, it.python));
         let a = &self.spec;
         let b = &other.spec;
         owner(self) == owner(other)
             && self.is_verified == other.is_verified
             && a.worker_group == b.worker_group
+            && in_place(a) == in_place(b)
             && (&a.workdir, &a.cwd, &a.client, &a.options.wheels) == (&b.workdir, &b.cwd, &b.client, &b.options.wheels)
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)

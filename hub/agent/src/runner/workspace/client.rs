@@ -39,6 +39,11 @@ impl Workspace {
         &self.profile.commands.as_ref().expect("a workspace runs commands").client
     }
 
+    /// Returns whether tasks start in their submitter's own folder.
+    pub fn runs_in_place(&self) -> bool {
+        self.profile.commands.as_ref().is_some_and(|commands| commands.folder.is_some())
+    }
+
     /// Returns the working, home and temporary directories, as a task sees them.
     pub fn directories(&self) -> [String; 3] {
         match &self.profile.commands {

@@ -27,6 +27,7 @@ const ENGINE_VARIABLES: &str =
 const RUN_HELP: &str = "Examples:
   forge pool run slurm --max 20 --cpus 16 --time-limit 4h -- --partition=short
   forge pool run kubernetes --max 50 --cpus 4 --memory 16GiB --image registry.example.org/forge-hub
+  forge pool run slurm --max 20 --in-place      for `forge sbatch`, on a shared disk
   forge pool run ssh node1 node2 node3
 
 Without a provider, its key or --allow-project, the machines run your own project's programs.
@@ -76,7 +77,8 @@ async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure
         AUTH => failure.with_fix("a pool needs an operator's key, or one from `forge key create NAME --provider NAME`"),
         _ => failure,
     })?;
-    let (engine, report) = options.resolve(templates, &service::own_matches(), &provider, project.as_deref())?;
+    let user = if options.agent.commands.in_place { Some(session.user().await?) } else { None };
+    let (engine, report) = options.resolve(templates, &service::own_matches(), &provider, project.as_deref(), user)?;
     if report.offer.commands.projects.is_empty() {
         output::warn("without `--allow-project PROJECT`, this pool runs only the built-in kinds of job");
     }

@@ -13,7 +13,7 @@ use clap::{ArgMatches, Args, value_parser};
 use forge_api::pool::{PoolOffer, PoolReport};
 use forge_event::gpu::WHOLE_PERMILLE;
 use forge_event::limits::CPUS_MAX;
-use forge_event::{Gpus, RELEASE};
+use forge_event::{CommandConsent, Gpus, RELEASE, UserId};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -146,13 +146,15 @@ impl Options {
         agent::check_drain_timeout(self.agent.time_limit, self.agent.drain_timeout)
     }
 
-    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-project`.
+    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-project`,
+    /// and `user` the one whom `--in-place` means.
     pub fn resolve(
         &self,
         templates: Templates,
         matches: &ArgMatches,
         provider: &str,
         project: Option<&str>,
+        user: Option<UserId>,
     ) -> Result<(Engine, PoolReport), Failure> {
         let agent = &self.agent;
         let gpus = self.gpu.as_deref().map(Gpus::of);
@@ -168,7 +170,13 @@ impl Options {
             ("POOL_MINUTES", text(agent.time_limit.map(|limit| limit.as_millis().div_ceil(60_000)))),
         ];
         let setup = join(&self.setup, "", |code| format!("eval {} || exit\n", shell_word(code)));
-        let words = join(self.agent_words(matches, project)?, " ", |word| shell_word(&word).into_owned());
+        let mut words = self.agent_words(matches, project)?;
+        let mut commands = agent.commands.declared(project)?;
+        if let Some(user) = user {
+            words.push(format!("--pool-user={user}"));
+            commands.projects.push(CommandConsent::owner_entry(user));
+        }
+        let words = join(words, " ", |word| shell_word(&word).into_owned());
         let agent_script = format!("{setup}exec \"${{POOL_PROGRAM:-forge}}\" {words}");
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("reading {}", path.display()));
         let patch = self.patch.as_ref().map(read).transpose()?;
@@ -193,7 +201,7 @@ impl Options {
                 gpu: self.gpu.clone(),
                 region: agent.region.clone(),
                 kinds: agent.kinds.clone(),
-                commands: agent.commands.declared(project)?,
+                commands,
                 time_limit_ms: agent.time_limit.map(|limit| limit.as_millis() as u64),
                 idle_timeout_ms: agent.exit_when_idle.unwrap_or(IDLE_TIMEOUT).as_millis() as u64,
             },
@@ -233,12 +241,12 @@ mod tests {
         help::command().no_binary_name(true).try_get_matches_from(words).expect("the agent accepts them");
 
         let templates = Templates::load("ssh").expect("the engine is built in");
-        let (engine, report) = options.resolve(templates, &matches, "v1", Some("p")).expect(line);
+        let (engine, report) = options.resolve(templates, &matches, "v1", Some("p"), None).expect(line);
         assert_eq!(engine.arguments, ["-p", "22"]);
         assert_eq!(engine.variables["POOL_MINUTES"], "2");
         assert_eq!(report.max, 2);
         assert_eq!(report.host_count, Some(2));
         assert_eq!(report.offer.commands.secrets, ["p:A"]);
-        assert_eq!(report.offer.commands.volumes, ["p:v", "p:v:rw"]);
+        assert_eq!(report.offer.commands.volumes, ["p:v", "p:/v", "p:v:rw"]);
     }
 }

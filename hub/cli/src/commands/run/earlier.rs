@@ -41,7 +41,11 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
 impl Earlier {
     /// Looks up the jobs, and waits for those that `--each` ranges over.
     pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {
-        let after = options.after.resolve(&session.client).await?.unwrap_or_default();
+        let mut after = options.after.resolve(&session.client).await?.unwrap_or_default();
+        if options.in_place {
+            // An empty name means no files.
+            after.iter_mut().for_each(|dependency| _ = dependency.folder.get_or_insert_default());
+        }
         let mut earlier = Earlier { after, ..Earlier::default() };
         for text in &options.inputs {
             let Some((job, path)) = reference(text) else { continue };
@@ -164,10 +168,10 @@ async fn last_run_in(session: &Session, options: &RunOptions, workdir: &Path) ->
     let is_workdir = |path: &str| Path::new(path).canonicalize().ok() == workdir.canonicalize().ok();
     let runs = session.client.list::<Job>("/v1/jobs?order=desc&owner=self&kind=command", RUNS_SEARCHED_MAX).await?;
     for listed in runs.data.iter() {
-        let run: Job = session.client.json(forge_client::Request::get(format!("/v1/jobs/{}", listed.id))).await?;
+        let run: Job = session.client.json(Request::get(format!("/v1/jobs/{}", listed.id))).await?;
         let spec = crate::jobs::command_output::spec(&run).unwrap_or_default();
         let folders = spec.client.unwrap_or_default().folders;
-        if spec.argv == options.command && folders.iter().any(|folder| is_workdir(&folder.path)) {
+        if spec.argv.ends_with(&options.command) && folders.iter().any(|folder| is_workdir(&folder.path)) {
             if !options.checkpoint.is_empty() {
                 checkpoints::warn_if_passed_over(session, &run.id).await?;
             }

@@ -3,12 +3,13 @@
 mod add;
 mod dry_run;
 mod earlier;
+mod in_place;
 mod inputs;
 mod options;
 mod parameters;
 mod request;
 mod retry;
-mod sbatch;
+pub mod sbatch;
 mod single;
 mod upload;
 mod workdir;
@@ -30,6 +31,13 @@ use request::Prepared;
 use serde::Deserialize;
 use serde_json::json;
 
+/// Looks up what the options refer to, and builds their request.
+async fn prepare(session: &Session, options: &RunOptions) -> Result<Prepared, Failure> {
+    let earlier = earlier::Earlier::resolve(session, options).await?;
+    let in_place = if options.in_place { Some(in_place::describe(session, options.dry_run).await?) } else { None };
+    request::prepare(options, earlier, in_place)
+}
+
 /// Checks the options, uploads the inputs and submits the job. Unless detached, it then waits for the outcome.
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.format;
@@ -37,7 +45,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
         return Err(Failure::usage("`--save` would have nothing to download, because the job has no outputs")
             .with_fix("name what the program writes with `--output PATH`, or keep all of it with `--output '*'`"));
     }
-    let prepared = request::prepare(options, earlier::Earlier::resolve(session, options).await?)?;
+    let prepared = prepare(session, options).await?;
     if options.dry_run {
         return dry_run::print(session, options, prepared).await;
     }

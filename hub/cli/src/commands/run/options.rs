@@ -1,5 +1,6 @@
 //! The command line of `forge run`.
 
+use super::in_place::Exported;
 use super::workdir;
 use crate::arguments::flags::{Flags, Setting};
 use crate::submission::after::After;
@@ -16,10 +17,10 @@ const JOB: &str = "The job";
 const COMMON_FLAGS: [(&str, &str); 12] = [
     ("each", "One task per value or row: i=1..9, FILE.csv"),
     ("workdir", "Run in a copy of this folder; get its changes"),
+    ("in-place", "Run in this very folder, on a shared disk"),
     ("input", "Files or folders that the program reads"),
     ("output", "A file that it writes and you want to keep"),
     ("image", "Container image to run in"),
-    ("conda", "Conda packages, or an environment file"),
     ("detach", "Submit the job and return at once"),
     ("time-limit", "Per task, e.g. 2h or 02:00:00 [default: 1h]"),
     ("cpus", "CPUs per task [default: 1]"),
@@ -80,6 +81,11 @@ pub struct RunOptions {
     /// Start each task in a private copy of this folder, and bring back what it creates or changes
     #[arg(long, value_name = "DIR")]
     pub workdir: Option<PathBuf>,
+    /// Run in the current folder itself, with your environment, on machines that share its disk
+    #[arg(long, conflicts_with_all = ["workdir", "inputs", "outputs", "stdout", "save", "stdin", "SoftwareOptions"])]
+    pub in_place: bool,
+    #[arg(skip)]
+    pub(super) exported: Exported,
     /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own, and
     /// PATH:rw a copy that it can change
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]

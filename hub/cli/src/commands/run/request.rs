@@ -11,6 +11,7 @@ use crate::arguments::flags;
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format, join};
 use clap::ValueEnum;
+use forge_adapters::command::in_place::{ENVIRONMENT, InPlace};
 use forge_adapters::command::{self, ClientPaths, Spec, TaskOptions};
 use forge_api::fields::Request as _;
 use forge_event::ProjectId;
@@ -35,7 +36,7 @@ pub struct Prepared {
 }
 
 /// Finds the inputs, builds the job's request, and validates it. Nothing is uploaded yet.
-pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, Failure> {
+pub fn prepare(options: &RunOptions, mut earlier: Earlier, in_place: Option<InPlace>) -> Result<Prepared, Failure> {
     check_options(options)?;
     let mut inputs = Inputs::new(&options.all_outputs());
     inputs.workdir.clone_from(&options.workdir);
@@ -46,7 +47,12 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     for text in &options.each {
         axes.push(match earlier.each.remove(text) {
             Some(each) => (each, Origin::Job),
-            None => (Each::parse(text)?, Origin::User),
+            None => match Each::parse(text)? {
+                Each::Files { name, paths } if options.in_place => {
+                    (Each::Inline(command::Axis::Values { name, values: paths }), Origin::User)
+                }
+                each => (each, Origin::User),
+            },
         });
     }
     let mut parameters = Parameters::new(axes, given_inputs, &options.command, &mut inputs, &mut blobs)?;
@@ -62,6 +68,10 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
         return Err(Failure::usage("`{}` is not a placeholder, so every task would run the same command").with_fix(
             format!("write `{{{first}}}` for the parameter's value, or `{{{{}}}}` for the braces themselves"),
         ));
+    }
+    if let Some(in_place) = in_place {
+        spec.env.insert(ENVIRONMENT.into(), super::in_place::environment(options.exported, &in_place.folder)?);
+        spec.options.in_place = Some(in_place);
     }
     spec.escape_literal_braces();
     let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
@@ -103,9 +113,17 @@ fn check_options(options: &RunOptions) -> Result<(), Failure> {
     if options.reuse.is_none() && options.setting("assume_unchanged") == true {
         return Err(Failure::usage("`--set assume_unchanged` applies only to `--reuse`"));
     }
+    if options.in_place && options.is_verified() {
+        return Err(Failure::usage(
+            "a job that runs in place cannot be verified, because its copies would share a folder",
+        )
+        .with_fix("use `--workdir .`, which gives each its own"));
+    }
     let readers = options.each.iter().filter(|each| *each == "-" || each.ends_with("=-")).count();
     match readers + usize::from(options.stdin) {
+        // A batch script never gets the stdin of `sbatch`, which is often that of a `while read` loop.
         0 if has_piped_stdin()
+            && !options.env.iter().any(|variable| variable.starts_with(command::BATCH_LAUNCHER))
             && !options.inputs.iter().chain(&options.each).any(|text| text.contains("/dev/stdin")) =>
         {
             output::warn("stdin is not sent to the program; add `--stdin` to send it");
@@ -149,6 +167,7 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
         fields.retain(|_, value| !value.is_null());
     }
     let mut inheritable = Vec::from_iter(TaskOptions::fields().into_iter().map(|field| field.name));
+    inheritable.retain(|name| *name != "in_place");
     inheritable.extend(["speculate", "unnumbered"]);
     if options.setting("seed").is_null() {
         inheritable.push("seed");
@@ -280,7 +299,7 @@ mod tests {
     fn prepared(line: &str) -> Result<Prepared, String> {
         let cli = Cli::try_parse_from(["forge", "run"].into_iter().chain(line.split(' '))).expect(line);
         let TopLevel::Run(options) = cli.command else { panic!("{line}") };
-        prepare(&options, Earlier::default()).map_err(|failure| failure.to_string())
+        prepare(&options, Earlier::default(), None).map_err(|failure| failure.to_string())
     }
 
     #[test]

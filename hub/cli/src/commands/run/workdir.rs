@@ -103,7 +103,8 @@ fn check_total<'a>(
     let detail = format!("the working directory exceeds {}; its largest parts are {largest}", show(total_max));
     Err(Failure::usage(detail)
         .with_fix("list what tasks do not need in a `.forgeignore`")
-        .with_fix("name what they do need with `--input`, which has no such limit, or read it from a `--volume`"))
+        .with_fix("name what they do need with `--input`, which has no such limit, or read it from a `--volume`")
+        .with_fix("if the agents share this disk, use `--in-place`"))
 }
 
 #[cfg(test)]

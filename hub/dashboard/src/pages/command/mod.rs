@@ -190,8 +190,11 @@ impl<'j> Command<'j> {
         for field in TaskOptions::fields().iter() {
             let value = &options[field.name];
             if !value.is_null() {
-                // An image or a conda environment is an object, of which only the name is shown.
-                rows = rows.add(field.name, readable::field(field, value.get("name").unwrap_or(value)));
+                // Of an object, only the name or the folder is shown.
+                rows = rows.add(
+                    field.name,
+                    readable::field(field, value.get("name").or(value.get("folder")).unwrap_or(value)),
+                );
             }
         }
         rows.add_if(spec.workdir, "workdir", readable::value(&true.into()))

@@ -88,6 +88,22 @@ impl From<Remedy> for Suggestion {
             UpgradeAgent(feature) => row!("upgrade an agent to the hub's release, which supports `{feature}`"),
             InviteAgent => row!("enrol an agent", "forge invite --agent (or forge invite --provider)"),
             AdaptPool => row!("ask for less, or run a pool whose machines meet the requirements"),
+            RunInCopy => row!(
+                "without a shared disk, run in a copy of the folder",
+                "forge run --workdir . … (or forge sbatch SCRIPT -- --workdir .)",
+                "hub.options(workdir='.')"
+            ),
+            StartOwnAgent => row!(
+                "with a shared disk, start machines of your own",
+                "forge pool run --in-place … (or forge agent run --in-place …)"
+            ),
+            TrustProvider(provider) => {
+                let provider = shell_word(&provider);
+                row!(
+                    "if you trust the provider with your environment, allow it",
+                    "forge user set self --allow-provider {provider}"
+                )
+            }
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),
             SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
             ReleaseAgent => row!("have an operator release an agent", "forge agent quarantine --disable AGENT"),

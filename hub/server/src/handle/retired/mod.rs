@@ -111,7 +111,9 @@ fn row_bytes(change: &RetiredChange) -> usize {
     let heap_bytes = |row: &TaskRow| match &row.outcome {
         RowOutcome::Cancelled => 0,
         RowOutcome::Result(result) => result.len(),
-        RowOutcome::Abandoned(Abandonment::Reported(reported)) => reported.text.len(),
+        RowOutcome::Abandoned(Abandonment::Reported(reported) | Abandonment::InPlace(_, Some(reported))) => {
+            reported.text.len()
+        }
         RowOutcome::Abandoned(_) => 0,
     };
     rows.iter().map(|row| size_of::<TaskRow>() + size_of_val(&row.confirmed_by[..]) + heap_bytes(row)).sum()

@@ -45,7 +45,7 @@ async fn set(request: &ApiRequest, id: &str, provider: &str, is_allowed: bool) -
 }
 
 /// Resolves a provider's ID or name. Clients cannot do this, because a project's administrator may not list providers.
-fn provider_named(world: &World, text: &str) -> Result<ProviderId, Problem> {
+pub(super) fn provider_named(world: &World, text: &str) -> Result<ProviderId, Problem> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use forge_api::page::{Page, PageParams};
 use forge_api::user::{self, User, UserChangeRequest, UserState};
 use forge_api::{Problem, text};
-use forge_event::{Event, ProjectId, Scope, Timestamp, UserId, UserRemoved};
+use forge_event::{AgentClaimed, Event, ProjectId, Scope, Timestamp, UserConsentSet, UserId, UserRemoved};
 use forge_projections::World;
 use serde_json::Value;
 
@@ -74,6 +74,7 @@ fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
         role: user.role,
         operator: keys.iter().any(|(_, key)| key.scopes.contains(&Scope::ClusterAdmin)),
         state,
+        providers: crate::bodies::providers_of_user(world, id),
         keys: keys.iter().map(|(id, _)| id.to_string()).collect(),
     }
 }
@@ -127,6 +128,42 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     responses((status = 200, body = User)), security(("key" = ["manage-users"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     commit(&request, &id, &Value::Null, |user| Ok(UserRemoved { user }.into())).await
+}
+
+/// Allows a provider's agents to run your jobs in place.
+///
+/// Whoever can enrol an agent for that provider can then read the environment of those jobs.
+#[utoipa::path(put, path = "/v1/users/self/providers/{provider}", operation_id = "trustProvider", tag = "users",
+    params(("provider" = String, Path, description = "Provider ID or name")),
+    responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]
+pub async fn allow(request: ApiRequest, Path(provider): Path<String>) -> ApiResult {
+    set_consent(&request, &provider, true).await
+}
+
+/// Stops a provider's agents from running your jobs in place.
+///
+/// The tasks that they hold are stopped, and fail.
+#[utoipa::path(delete, path = "/v1/users/self/providers/{provider}", operation_id = "distrustProvider", tag = "users",
+    params(("provider" = String, Path, description = "Provider ID or name")),
+    responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]
+pub async fn disallow(request: ApiRequest, Path(provider): Path<String>) -> ApiResult {
+    set_consent(&request, &provider, false).await
+}
+
+async fn set_consent(request: &ApiRequest, provider: &str, is_allowed: bool) -> ApiResult {
+    let provider = request.hub().read(|world| super::project_consent::provider_named(world, provider))?;
+    commit(request, "self", &Value::Null, |user| Ok(UserConsentSet { user, provider, is_allowed }.into())).await
+}
+
+/// Confirms that an agent is your own.
+///
+/// It has to name you as its owner, and then gets your jobs in place. `forge agent run --in-place` does both.
+#[utoipa::path(put, path = "/v1/users/self/agents/{id}", operation_id = "claimAgent", tag = "users",
+    params(("id" = String, Path, description = "Agent ID")),
+    responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]
+pub async fn claim(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let agent = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    commit(&request, "self", &Value::Null, |user| Ok(AgentClaimed { agent, user }.into())).await
 }
 
 /// Commits an event about a user, and responds with the user.

@@ -68,7 +68,7 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
     let need = match world.jobs[id].task_verification() {
         Some(_) if has_succeeded && is_first_result => need_of_verified_success(world, agent, ended.lease),
         Some(_) => Need::SecondOpinion,
-        None if has_succeeded => Need::Nothing,
+        None if has_succeeded || world.jobs[id].in_place().is_some() => Need::Nothing,
         None => need_of_unverified_failure(world, agent, ended.lease),
     };
     if matches!(need, Need::Nothing) {

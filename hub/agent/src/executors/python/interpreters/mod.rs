@@ -34,6 +34,11 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
+    /// Returns the interpreter of a client that runs its calls in place. A sandbox is granted nothing for it.
+    pub fn of_submitter(program: &str) -> Interpreter {
+        Interpreter { program: program.into(), readable: Vec::new(), environment: None, base: None }
+    }
+
     /// Returns the prefix of the interpreter's environment, or `None` for one of the machine's own interpreters.
     pub fn prefix(&self) -> Option<PathBuf> {
         self.environment.as_ref().map(|environment| environment.prefix().into())

@@ -64,6 +64,10 @@ pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
     }
     let url = format!("/v1/jobs/{}/tasks/{}", id.job, id.shard);
     let task: TaskInvocation = session.client.json(Request::get(format!("{url}/invocation"))).await?;
+    if let Some(in_place) = &task.spec.options.in_place {
+        return Err(Failure::usage(format!("{id} has run in place, so the hub has none of its files"))
+            .with_fix(format!("run it yourself in {}", in_place.folder)));
+    }
     let root = create_private(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
 
     session.stay_with_job();

@@ -3,6 +3,7 @@
 //! Source: `sbatch(1)`.
 
 use crate::arguments::time;
+use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
@@ -12,10 +13,13 @@ use std::collections::BTreeSet;
 
 /// Options that do not change what a script computes, as `NAME` or `NAME/LETTER`. Each takes a value.
 const IGNORED_OPTIONS: &str = "account/A clusters/M comment constraint/C distribution/m exclude/x gres-flags hint \
-    licenses/L mail-type mail-user nodelist/w ntasks-per-core partition/p qos/q reservation threads-per-core time-min \
-    wckey";
+    kill-on-invalid-dep licenses/L mail-type mail-user nodelist/w ntasks-per-core partition/p qos/q reservation \
+    threads-per-core time-min wckey";
 /// Like [`IGNORED_OPTIONS`], but a value is optional.
-const IGNORED_FLAGS: &str = "exclusive get-user-env nice no-kill/k no-requeue oversubscribe/s requeue wait/W";
+const IGNORED_FLAGS: &str = "exclusive get-user-env nice no-kill/k no-requeue oversubscribe/s requeue verbose/v";
+/// The variables that override a script's directives, as `NAME/OPTION`. Each name follows `SBATCH_`.
+const VARIABLES: &str = "ARRAY_INX/array ERROR/error EXPORT/export GPUS/gpus GRES/gres JOB_NAME/job-name \
+    MEM_PER_CPU/mem-per-cpu MEM_PER_NODE/mem OPEN_MODE/open-mode OUTPUT/output TIMELIMIT/time";
 
 #[derive(Args)]
 pub struct Directives {
@@ -51,8 +55,20 @@ pub struct Directives {
     pub ntasks: Option<u64>,
     #[arg(long, alias = "tasks-per-node")]
     pub ntasks_per_node: Option<u64>,
+    #[arg(long, short = 'D')]
+    pub chdir: Option<String>,
+    #[arg(long, short = 'd')]
+    pub dependency: Option<String>,
+    #[arg(long)]
+    pub parsable: bool,
+    #[arg(long, short = 'Q')]
+    pub quiet: bool,
+    #[arg(long, short = 'W')]
+    pub wait: bool,
+    #[arg(long, conflicts_with = "command")]
+    pub wrap: Option<String>,
     /// The script and its arguments.
-    #[arg(required = true, trailing_var_arg = true, value_name = "SCRIPT")]
+    #[arg(trailing_var_arg = true, value_name = "SCRIPT")]
     pub command: Vec<String>,
     /// The ignored options that were given.
     #[arg(skip)]
@@ -68,12 +84,17 @@ pub struct Array {
 }
 
 impl Directives {
-    /// Parses the directives in a script's header, and then the command line, which overrides them.
+    /// Parses the directives in a script's header, then Slurm's variables, and then the command line. The last counts.
     pub fn from_script(header: &str, command_line: &[String]) -> Result<Directives, Failure> {
         let mut words = Vec::new();
         for line in lines(header) {
             let unclosed = || Failure::usage(format!("`#SBATCH{line}` has an unclosed quote"));
             words.extend(shlex::split(line).ok_or_else(unclosed)?);
+        }
+        for (name, option) in VARIABLES.split(' ').filter_map(|entry| entry.split_once('/')) {
+            if let Ok(value) = std::env::var(format!("SBATCH_{name}")) {
+                words.push(format!("--{option}={value}"));
+            }
         }
         words.extend_from_slice(command_line);
         let directives = Directives::from_words(&words)?;
@@ -99,10 +120,31 @@ impl Directives {
                 directives.without_effect.push(format!("--{name}"));
             }
         }
-        if directives.export.as_ref().is_some_and(|list| list.split(',').any(|item| item == "ALL")) {
-            directives.without_effect.push("--export=ALL".to_owned());
-        }
         Ok(directives)
+    }
+
+    /// Returns the script's path, or what Slurm calls a script that has none.
+    pub fn script_name(&self) -> &str {
+        self.command.first().map_or(if self.wrap.is_some() { "wrap" } else { "sbatch" }, String::as_str)
+    }
+
+    /// Returns the entries of `--export`. Quotes protect a comma in a value.
+    pub fn exports(&self) -> Vec<&str> {
+        let mut open_quote = None;
+        let is_separator = |character| {
+            match (open_quote, character) {
+                (None, '"' | '\'') => open_quote = Some(character),
+                (Some(quote), _) if quote == character => open_quote = None,
+                _ => {}
+            }
+            character == ',' && open_quote.is_none()
+        };
+        self.export.as_deref().unwrap_or("ALL").split(is_separator).collect()
+    }
+
+    /// Returns which variables the script inherits, besides those that `--export` names.
+    pub fn exported(&self) -> Exported {
+        if self.exports().iter().any(|item| item.eq_ignore_ascii_case("all")) { Exported::All } else { Exported::Login }
     }
 }
 

@@ -5,69 +5,173 @@ mod directives;
 mod tests;
 mod translate;
 
-use super::RunOptions;
 use super::inputs::{Inputs, Source, relative};
-use crate::terminal::fail::Failure;
-use crate::terminal::output::{self, Format, shell_word};
+use super::{RunOptions, upload};
+use crate::jobs::tasks::Pages;
+use crate::jobs::{job_output, watch};
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, Failure, OTHER};
+use crate::terminal::output::{self, join, shell_word};
 use clap::{Args, Command, FromArgMatches};
 use directives::Directives;
+use forge_api::job::{Job, JobState};
+use forge_api::task::{Task, TaskState};
+use forge_client::{Body, Request};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::Read;
+use std::io::{IsTerminal, Read};
 use std::path::Path;
+use translate::Mode;
 
-/// How much of the start of a script is read. Directives come before its first command.
-const HEADER_BYTES_MAX: u64 = 64 << 10;
-/// The path at which tasks see a script that is outside the current folder.
-const OUTSIDE_SCRIPT: &str = ".forge-script";
+/// Maximum size of a script, which is part of its job's spec.
+const SCRIPT_BYTES_MAX: u64 = 32 << 10;
+/// The variables that a task has in a copy of the folder too, besides Slurm's.
+const ALWAYS_SET: &str = "_ HOME HOSTNAME LANG LOGNAME OLDPWD OMP_NUM_THREADS PATH PWD SHLVL TMPDIR USER";
 
 const HELP: &str = "Examples:
   forge sbatch job.sh
   forge sbatch --array=3,7 --mem=8G job.sh     override its #SBATCH lines
-  forge sbatch job.sh -- --conda samtools      add options of `forge run`
+  forge sbatch --wait --wrap 'make all'
+  forge sbatch job.sh -- --retries 1           add options of `forge run`
+  forge sbatch job.sh -- --workdir .           without a shared disk
 
-Each task runs in a copy of the current folder. The command waits, and brings back what they wrote.";
+The script runs in the current folder, with your environment, on machines that share its disk.
+Global options go before `sbatch`.";
 
 #[derive(Args)]
 #[command(after_help = HELP)]
-#[command(override_usage = "forge sbatch [SBATCH_OPTION]... SCRIPT [ARGUMENT]... [-- RUN_OPTION...]")]
+#[command(override_usage = "forge sbatch [SBATCH_OPTION]... [SCRIPT [ARGUMENT]...] [-- RUN_OPTION...]")]
 pub struct Sbatch {
-    /// The script and its arguments, after any of Slurm's options
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "SCRIPT")]
+    /// The script and its arguments, after any of Slurm's options [default: stdin]
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "SCRIPT")]
     words: Vec<String>,
 }
 
+/// Submits a script, and prints its job's ID. In a copy of the folder, it behaves like `forge run` instead.
+pub async fn run(session: &Session, sbatch: &Sbatch) -> CommandResult {
+    if std::env::var_os("POOL_MACHINE").is_some() {
+        return Err(Failure::usage("a pool needs Slurm's own `sbatch`").with_fix("put that first on the pool's PATH"));
+    }
+    let format = session.global.format;
+    let (directives, options) = sbatch.translate()?;
+    if !directives.without_effect.is_empty() && !directives.quiet {
+        output::note(
+            format,
+            &format!("these directives have no effect here: {}", directives.without_effect.join(", ")),
+        );
+    }
+    if !options.in_place || options.dry_run || options.add_to.is_some() {
+        return super::run(session, &options).await;
+    }
+
+    let prepared = super::prepare(session, &options).await?;
+    upload::all(session, prepared.blobs).await?;
+    let job: Body<Job> = session.client.json(Request::post("/v1/jobs", &prepared.body)).await?;
+    let number = job.id.trim_start_matches('j');
+    if !format.is_table() {
+        job_output::print(session, &job);
+    } else if directives.parsable {
+        output::out(&format!("{number}\n"));
+    } else if !directives.quiet {
+        output::out(&format!("Submitted batch job {number}\n"));
+    }
+    if directives.wait { wait(session, &job.id).await } else { Ok(0) }
+}
+
+/// Waits for a job, and fails with the highest exit code of its tasks.
+async fn wait(session: &Session, id: &str) -> CommandResult {
+    session.stay_with_job();
+    let job = watch::until_finished(session, id).await?;
+    if job.state == JobState::Succeeded {
+        return Ok(0);
+    }
+    let mut code = OTHER;
+    let mut pages = Pages::new(id, Some(TaskState::Failed));
+    while let Some(tasks) = pages.next::<Task>(&session.client).await? {
+        code = tasks.iter().filter_map(|task| task.exit_code).fold(code, u8::max);
+    }
+    let failure = Failure::new(code, "tasks_failed", format!("{id} {}", job.state.outcome()));
+    Err(failure.with_fix(format!("see why with `forge job show {id}`")))
+}
+
 impl Sbatch {
-    /// Returns the equivalent options of `forge run`, and says which directives have no effect.
-    pub fn to_run(&self, format: Format) -> Result<RunOptions, Failure> {
+    /// Reads the script, enters the folder in which it runs, and returns the equivalent options of `forge run`.
+    fn translate(&self) -> Result<(Directives, RunOptions), Failure> {
         let mut parts = self.words.splitn(2, |word| word == "--");
         let sbatch_words = parts.next().unwrap_or_default();
         let run_words = parts.next().unwrap_or_default();
+        let script = read_script(&Directives::from_words(sbatch_words)?)?;
+        let text = String::from_utf8_lossy(&script);
+        let directives = Directives::from_script(&text, sbatch_words)?;
 
-        let script = Directives::from_words(sbatch_words)?.command.remove(0);
-        let header = read_header(Path::new(&script));
-        let header = header.map_err(|error| Failure::usage(format!("cannot read `{script}`: {error}")))?;
-        let directives = Directives::from_script(&header, sbatch_words)?;
-        let task_path = translate::within_folder(&script).unwrap_or_else(|| OUTSIDE_SCRIPT.to_owned());
-
-        let mut line = vec!["--workdir=.".to_owned(), format!("--input={script}={task_path}")];
-        line.extend(translate::options(&directives)?);
+        let given = parse_run(run_words, &["script".into()])?;
+        let mode = match given.workdir {
+            None => Mode::InPlace,
+            Some(_) if given.is_verified() => Mode::VerifiedCopy,
+            Some(_) => Mode::Copy,
+        };
+        let mut line = if mode == Mode::InPlace { translate::submitter_options()? } else { Vec::new() };
+        if let Some(folder) = &directives.chdir {
+            let entered = std::env::set_current_dir(folder);
+            entered.map_err(|error| Failure::usage(format!("cannot enter `{folder}`: {error}")))?;
+        }
+        line.extend(translate::options(&directives, mode)?);
+        line.push(translate::script_option(&script));
         line.extend_from_slice(run_words);
-        line.push("--".to_owned());
-        line.extend(translate::command(&header, &task_path, &directives.command[1..])?);
-        let parser = RunOptions::augment_args(Command::new("run"));
-        let matches = directives::parse(parser, &line)?;
-        let mut options = RunOptions::from_arg_matches(&matches).map_err(directives::rejected)?;
+        let mut options = parse_run(&line, &translate::command(&text, &directives, mode)?)?;
+        options.exported = directives.exported();
+        if mode != Mode::InPlace {
+            warn_of_copy(&text, &options);
+        }
+        Ok((directives, options))
+    }
+}
 
-        // Every file is compared, and a script's log usually has times in it.
-        if options.is_verified() {
-            translate::omit_log_files(&mut options.env);
-            output::note(format, "a verified script writes no log files; `forge logs` shows what it prints");
+fn parse_run(options: &[String], command: &[String]) -> Result<RunOptions, Failure> {
+    let words = [options, &["--".into()], command].concat();
+    let matches = directives::parse(RunOptions::augment_args(Command::new("run")), &words)?;
+    RunOptions::from_arg_matches(&matches).map_err(directives::rejected)
+}
+
+/// Returns the script of a command line: from a file, from `--wrap` or from stdin.
+fn read_script(given: &Directives) -> Result<Vec<u8>, Failure> {
+    let read = match (&given.wrap, given.command.first()) {
+        (Some(command), _) => {
+            Ok(format!("#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{command}\n").into())
         }
-        if !directives.without_effect.is_empty() {
-            let list = directives.without_effect.join(", ");
-            output::note(format, &format!("these directives have no effect here: {list}"));
+        (None, Some(path)) => File::open(path).and_then(read_start),
+        (None, None) if std::io::stdin().is_terminal() => {
+            return Err(Failure::usage("there is no script").with_fix("name one, as in `forge sbatch job.sh`"));
         }
-        Ok(options)
+        (None, None) => read_start(std::io::stdin()),
+    };
+    let name = given.script_name();
+    let script = read.map_err(|error| Failure::usage(format!("cannot read `{name}`: {error}")))?;
+    if script.len() as u64 > SCRIPT_BYTES_MAX {
+        return Err(Failure::usage(format!("the script exceeds {} KiB", SCRIPT_BYTES_MAX >> 10))
+            .with_fix("move its commands into a file that it runs"));
+    }
+    if script.windows(2).any(|pair| pair == b"\r\n") {
+        return Err(Failure::usage("the script has Windows line endings").with_fix("convert it with `dos2unix`"));
+    }
+    Ok(script)
+}
+
+/// Names what a script mentions, and will not have in a copy of the folder.
+fn warn_of_copy(script: &str, options: &RunOptions) {
+    let code = Vec::from_iter(script.lines().map(str::trim).filter(|line| !line.starts_with('#')));
+    let words = code.iter().flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '_'));
+    let passed = options.env.iter().filter_map(|variable| variable.split('=').next());
+    let present = BTreeSet::from_iter(passed.chain(ALWAYS_SET.split(' ')));
+    let is_missing =
+        |name: &&str| !present.contains(name) && !name.starts_with("SLURM_") && std::env::var_os(name).is_some();
+    let missing = BTreeSet::from_iter(words.filter(is_missing));
+    if !missing.is_empty() {
+        let names = join(missing, ",", String::from);
+        output::warn(&format!("in a copy, the script does not get your variables; pass them with `--export={names}`"));
+    }
+    if let Some(line) = code.iter().find(|line| line.contains("bin/activate")) {
+        output::warn(&format!("environments are not copied, so `{line}` may fail; use `--packages` or `--conda`"));
     }
 }
 
@@ -77,10 +181,15 @@ pub fn warning(options: &RunOptions, inputs: &Inputs) -> Option<String> {
         return None;
     }
     options.command.iter().find_map(|word| {
-        let input = inputs.files.get(&relative(word)?)?;
-        let Source::File(path) = &input.source else { return None };
+        let path = if options.in_place {
+            Path::new(word)
+        } else {
+            let Source::File(path) = &inputs.files.get(&relative(word)?)?.source else { return None };
+            path
+        };
         // Skip a file that cannot be read. The upload will report the error.
-        let header = read_header(path).ok()?;
+        let start = if path.is_file() { File::open(path).and_then(read_start).ok()? } else { return None };
+        let header = String::from_utf8_lossy(&start);
         if directives::lines(&header).is_empty() {
             return None;
         }
@@ -92,8 +201,9 @@ pub fn warning(options: &RunOptions, inputs: &Inputs) -> Option<String> {
     })
 }
 
-fn read_header(path: &Path) -> std::io::Result<String> {
+/// Reads up to one byte more than a script may have.
+fn read_start(source: impl Read) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(HEADER_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    source.take(SCRIPT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }

@@ -8,7 +8,8 @@ fn translated(directive: &str, command_line: &str) -> Result<String, String> {
     let header = format!("#!/bin/bash\n\n#SBATCH {directive}\n##SBATCH -N2\ntrue\n#SBATCH -N2\n");
     let words = Vec::from_iter(command_line.split(' ').map(String::from));
     let directives = Directives::from_script(&header, &words).map_err(|failure| failure.to_string())?;
-    let mut options = translate::options(&directives).map_err(|failure| failure.to_string())?;
+    let mut options =
+        translate::options(&directives, translate::Mode::InPlace).map_err(|failure| failure.to_string())?;
     options.retain(|option| !option.starts_with("--env=") && option != "--name=job.sh");
     Ok(options.join(" "))
 }
@@ -21,6 +22,8 @@ fn directives_have_slurms_units_and_spellings() {
         ("--time=UNLIMITED", "--time-limit=2592000s"),
         ("--mem 4gb --tmp=1T", "--memory=4096MiB --disk=1048576MiB"),
         ("--mem-per-cpu=500 -c4", "--cpus=4 --memory=2000MiB"),
+        ("--ntasks-per-node=3 -c2 --mem-per-cpu=1G", "--cpus=6 --memory=6144MiB"),
+        ("-d afterok:7:8,9,afterany:10", "--after=j7 --after=j8 --after=j9 --after-any=j10"),
         ("--gres=gpu", "--gpu=1"),
         ("--gres=gpu:a100:2", "--gpu=a100:2"),
         ("--gpus-per-node=2 --nodes=1-4", "--gpu=2"),
@@ -41,14 +44,16 @@ fn options_before_the_script_override_its_directives() {
 fn what_cannot_be_honoured_is_rejected_by_name() {
     for (directive, expected) in [
         ("-N 2", "--nodes=2"),
-        ("--ntasks-per-node=8", "--ntasks-per-node=8"),
-        ("--dependency=afterok:7", "`--dependency` is not supported"),
+        ("-n 16 --ntasks-per-node=8", "several nodes"),
+        ("--dependency=afternotok:7", "`afternotok` is not supported"),
+        ("--dependency=afterok:7?afterok:8", "is not supported"),
+        ("--dependency=afterok:", "lacks a job's ID"),
+        ("--begin=now+1hour", "`--begin` is not supported"),
         ("--gres=gpu:1,lscratch:10", "only GPUs"),
         ("--mem=0", "above zero"),
         ("--array=5-1", "expected indices"),
         ("--array=1-5:0", "expected indices"),
         ("--array=0-4000000000", "exceeds 10000 tasks"),
-        ("-o ../%j.out", "outside the current folder"),
         ("-e %q.err", "unknown placeholder"),
         ("-J 'a", "unclosed quote"),
         ("hetjob", "unexpected `hetjob`"),

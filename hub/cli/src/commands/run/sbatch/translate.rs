@@ -1,72 +1,137 @@
 //! Turns Slurm's options into those of `forge run`. What depends on the job's ID is left to `launch.sh`, in the task.
 
 use super::directives::{Array, Directives};
+use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
-use crate::terminal::output::join;
+use crate::terminal::output::{join, shell_word};
 use forge_adapters::command::{BATCH_LAUNCHER, escape_braces};
 use std::path::Component;
 
 const LAUNCH: &str = include_str!("launch.sh");
 
+/// Where a script runs.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Mode {
+    InPlace,
+    Copy,
+    /// Every file is compared, so the script's log is not also written to one.
+    VerifiedCopy,
+}
+
 /// Returns the options of `forge run` that stand for the directives.
-pub fn options(directives: &Directives) -> Result<Vec<String>, Failure> {
-    check_single_process(directives)?;
-    let file_name = directives.command[0].rsplit('/').next().unwrap_or_default();
+pub fn options(directives: &Directives, mode: Mode) -> Result<Vec<String>, Failure> {
+    check_single_node(directives)?;
+    if mode != Mode::InPlace && (directives.parsable || directives.dependency.is_some()) {
+        return Err(Failure::usage("`--parsable` and `--dependency` need a shared disk")
+            .with_fix("with `--workdir`, each `forge sbatch` waits for its files, so run one after the other"));
+    }
+    let file_name = directives.script_name().rsplit('/').next().unwrap_or_default();
     let name = directives.job_name.as_deref().unwrap_or(file_name);
     let mut options = vec![format!("--name={name}"), variable("SLURM_JOB_NAME", name)];
     options.extend(resource_options(directives));
+    options.extend(dependency_options(directives.dependency.as_deref().unwrap_or_default())?);
     if let Some(array) = &directives.array {
         options.extend(array_options(array));
     }
-    for item in directives.export.iter().flat_map(|list| list.split(',')) {
-        if !matches!(item.to_uppercase().as_str(), "ALL" | "NONE" | "NIL") {
-            options.push(format!("--env={}", escape_braces(item)));
+    for item in directives.exports() {
+        if let Some((name, value)) = item.split_once('=') {
+            let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+            options.push(variable(name, unquoted.unwrap_or(value)));
+        } else if let Ok(value) = std::env::var(item) {
+            options.push(variable(item, value));
         }
     }
 
-    let default_output = if directives.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
-    let output = directives.output.as_deref().unwrap_or(default_output);
-    let error = directives.error.as_deref().unwrap_or(output);
-    let open_mode = directives.open_mode.as_deref().unwrap_or("truncate");
-    let wrapper = format!("with_log_files {} {} {open_mode}", log_path(output)?, log_path(error)?);
-    options.push(format!("--env={}", launcher(&wrapper)));
+    // A variable keeps the job's command short enough to read.
+    let mut launcher = LAUNCH.to_owned();
+    launcher += if mode == Mode::InPlace { "in_place\n" } else { "in_copy\n" };
+    if mode != Mode::VerifiedCopy {
+        let default_output = if directives.array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
+        let output = directives.output.as_deref().unwrap_or(default_output);
+        let error = directives.error.as_deref().unwrap_or(output);
+        let open_mode = directives.open_mode.as_deref().unwrap_or("truncate");
+        launcher += &format!("log_to {} {} {open_mode}\n", log_path(output, mode)?, log_path(error, mode)?);
+    }
+    options.push(variable(BATCH_LAUNCHER, launcher + "launch \"$@\""));
     Ok(options)
 }
 
-/// Returns the variable that starts a script through `wrapper`. A variable keeps the job's command short enough to read.
-fn launcher(wrapper: &str) -> String {
-    escape_braces(&format!("{BATCH_LAUNCHER}={LAUNCH}launch {wrapper} \"$@\""))
+/// Returns the options that describe this process to a script that runs in place, which may call `sbatch` itself.
+pub fn submitter_options() -> Result<Vec<String>, anyhow::Error> {
+    let mut words = vec!["env".to_owned()];
+    for name in ["FORGE_CA", "FORGE_CONFIG_DIR", "FORGE_CONTEXT", "FORGE_URL"] {
+        words.extend(std::env::var(name).map(|value| format!("{name}={value}")));
+    }
+    words.push(std::env::current_exe()?.display().to_string());
+    Ok(vec![
+        "--in-place".to_owned(),
+        variable("SBATCH_CLIENT", join(&words, " ", |word| shell_word(word).into_owned())),
+        variable("SLURM_SUBMIT_DIR", std::env::current_dir()?.display()),
+        variable("SLURM_SUBMIT_HOST", forge_agent::machine::host_name()),
+    ])
 }
 
-/// Changes a job's variables so that its script prints to the task's own logs instead of to files.
-pub fn omit_log_files(variables: &mut Vec<String>) {
-    variables.retain(|variable| variable.split('=').next() != Some(BATCH_LAUNCHER));
-    variables.push(launcher(""));
+/// Returns the option that carries a script as it is now, for `printf %b`. Submit loops often rewrite or delete it.
+pub fn script_option(script: &[u8]) -> String {
+    let escaped = join(script, "", |byte| match byte {
+        0 | b'\\' | 128.. => format!("\\0{byte:03o}"),
+        _ => char::from(*byte).into(),
+    });
+    variable("SBATCH_SCRIPT", escaped)
 }
 
-/// Returns the command that runs a script with the interpreter in its first line. It need not be executable.
-pub fn command(header: &str, script: &str, arguments: &[String]) -> Result<Vec<String>, Failure> {
-    let Some(shebang) = header.lines().next().and_then(|line| line.strip_prefix("#!")) else {
+/// Returns the command that runs a script with the interpreter in its first line.
+pub fn command(script: &str, directives: &Directives, mode: Mode) -> Result<Vec<String>, Failure> {
+    let Some(shebang) = script.lines().next().and_then(|line| line.strip_prefix("#!")) else {
         return Err(Failure::usage("the script names no interpreter").with_fix("make `#!/bin/bash` its first line"));
     };
-    let mut words = vec!["sh", "-c", "eval \"$SBATCH_LAUNCH\"", "sbatch"];
-    let mut is_shell = false;
+    let mut interpreter = Vec::new();
+    let mut drops_login = false;
     for word in shebang.split_whitespace() {
-        is_shell |= word.ends_with("sh");
-        // A login shell would reset PATH, and so lose the job's software and our `srun`.
+        // A login shell would reset PATH, and so lose the software of a job in a copy.
+        drops_login |= word.ends_with("sh") && mode != Mode::InPlace;
         match word {
-            "-l" | "--login" if is_shell => {}
-            "-el" | "-le" if is_shell => words.push("-e"),
-            _ => words.push(word),
+            "-l" | "--login" if drops_login => {}
+            "-el" | "-le" if drops_login => interpreter.push("-e"),
+            _ => interpreter.push(word),
         }
     }
-    words.push(script);
-    words.extend(arguments.iter().map(String::as_str));
+    let interpreter = interpreter.join(" ");
+    // Other shells than Bash drop exported functions, but an image may not have it.
+    let mut words = match (mode, directives.exported()) {
+        (Mode::InPlace, Exported::All) => vec!["bash", "-c"],
+        (Mode::InPlace, Exported::Login) => vec!["bash", "-lc"],
+        _ => vec!["sh", "-c"],
+    };
+    words.extend(["eval \"$SBATCH_LAUNCH\"", "sbatch", &interpreter, directives.script_name()]);
+    words.extend(directives.command.iter().skip(1).map(String::as_str));
     Ok(words.into_iter().map(escape_braces).collect())
 }
 
+/// Translates a list such as `afterok:12:13,afterany:14`.
+fn dependency_options(list: &str) -> Result<Vec<String>, Failure> {
+    let mut options = Vec::new();
+    let mut flag = "after-any";
+    for word in list.split([',', ':']).filter(|word| !word.is_empty()) {
+        match word {
+            "afterok" => flag = "after",
+            "afterany" => flag = "after-any",
+            _ if word.parse::<u64>().is_ok() => options.push(format!("--{flag}=j{word}")),
+            _ => {
+                return Err(Failure::usage(format!("`{word}` is not supported in `--dependency`"))
+                    .with_fix("use `afterok:JOB` or `afterany:JOB`, with the IDs of whole jobs"));
+            }
+        }
+    }
+    // An earlier submission has probably failed, and left its variable empty.
+    if !list.is_empty() && list.split([',', ':']).any(str::is_empty) || list.ends_with(char::is_alphabetic) {
+        return Err(Failure::usage(format!("`--dependency={list}` lacks a job's ID")));
+    }
+    Ok(options)
+}
+
 /// Returns a path relative to the current folder, or `None` if it may lead outside.
-pub fn within_folder(path: &str) -> Option<String> {
+fn within_folder(path: &str) -> Option<String> {
     let absolute = std::path::absolute(path).ok()?;
     let relative = absolute.strip_prefix(std::env::current_dir().ok()?).ok()?;
     if relative.components().any(|component| component == Component::ParentDir) {
@@ -79,7 +144,7 @@ fn variable(name: &str, value: impl ToString) -> String {
     format!("--env={name}={}", escape_braces(&value.to_string()))
 }
 
-fn check_single_process(directives: &Directives) -> Result<(), Failure> {
+fn check_single_node(directives: &Directives) -> Result<(), Failure> {
     // A range such as `1-4` is satisfied by its minimum.
     if let Some(nodes) = &directives.nodes
         && nodes.split('-').next() != Some("1")
@@ -87,12 +152,12 @@ fn check_single_process(directives: &Directives) -> Result<(), Failure> {
         return Err(Failure::usage(format!("`--nodes={nodes}` is not supported, because a task runs on one machine"))
             .with_fix("if one is enough, pass `--nodes=1` before the script"));
     }
-    for (name, count) in [("ntasks", directives.ntasks), ("ntasks-per-node", directives.ntasks_per_node)] {
-        if let Some(count @ 2..) = count {
-            let detail = format!("`--{name}={count}` is not supported, because `srun` starts only one process here");
-            let fix = format!("to reserve CPUs, pass `--{name}=1 --cpus-per-task={count}` before the script");
-            return Err(Failure::usage(detail).with_fix(fix));
-        }
+    if let (Some(total), Some(per_node)) = (directives.ntasks, directives.ntasks_per_node)
+        && total > per_node
+    {
+        return Err(Failure::usage(format!(
+            "`--ntasks={total}` needs several nodes with `--ntasks-per-node={per_node}`"
+        )));
     }
     Ok(())
 }
@@ -102,16 +167,25 @@ fn resource_options(directives: &Directives) -> Vec<String> {
     if let Some(seconds) = directives.time_seconds {
         options.push(format!("--time-limit={seconds}s"));
     }
-    if let Some(cpus) = directives.cpus_per_task {
+    let process_count = directives.ntasks.or(directives.ntasks_per_node);
+    let cpus = process_count.unwrap_or(1).saturating_mul(directives.cpus_per_task.unwrap_or(1));
+    if cpus != 1 {
         options.push(format!("--cpus={cpus}"));
-        options.push(variable("SLURM_CPUS_PER_TASK", cpus));
+    }
+    for (name, count) in [
+        ("SLURM_CPUS_PER_TASK", directives.cpus_per_task),
+        ("SLURM_NPROCS", process_count),
+        ("SLURM_NTASKS", process_count),
+        ("SLURM_NTASKS_PER_NODE", directives.ntasks_per_node),
+    ] {
+        options.extend(count.map(|count| variable(name, count)));
     }
     if let Some(mib) = directives.memory_mib {
         options.push(format!("--memory={mib}MiB"));
         options.push(variable("SLURM_MEM_PER_NODE", mib));
     }
     if let Some(mib) = directives.memory_per_cpu_mib {
-        let total_mib = mib.saturating_mul(directives.cpus_per_task.unwrap_or(1));
+        let total_mib = mib.saturating_mul(cpus);
         options.push(format!("--memory={total_mib}MiB"));
         options.push(variable("SLURM_MEM_PER_CPU", mib));
     }
@@ -143,15 +217,14 @@ fn array_options(array: &Array) -> Vec<String> {
 }
 
 /// Converts a log's file name pattern, such as `logs/%x_%3a.out`, to a word that `launch.sh` expands.
-fn log_path(pattern: &str) -> Result<String, Failure> {
-    if pattern == "/dev/null" {
-        return Ok(pattern.to_owned());
-    }
-    let Some(path) = within_folder(pattern) else {
+fn log_path(pattern: &str, mode: Mode) -> Result<String, Failure> {
+    let path =
+        if mode == Mode::InPlace || pattern == "/dev/null" { Some(pattern.into()) } else { within_folder(pattern) };
+    let Some(path) = path else {
         return Err(Failure::usage(format!("the log file `{pattern}` is outside the current folder"))
             .with_fix("pass `--output=PATH` or `--error=PATH` before the script, with a path inside it"));
     };
-    let mut word = String::new();
+    let mut word = String::from(if path.starts_with('/') { "" } else { "./" });
     let mut characters = path.chars().peekable();
     while let Some(character) = characters.next() {
         if character != '%' {
@@ -183,5 +256,5 @@ fn log_path(pattern: &str) -> Result<String, Failure> {
         };
         word.push_str(&expansion);
     }
-    Ok(format!("\"./{word}\""))
+    Ok(format!("\"{word}\""))
 }

@@ -1,0 +1,112 @@
+//! Tasks that run in place. Two runs would write to one folder, so one that may have started is never repeated unasked.
+//!
+//! No failure gets a second opinion, then. A broken machine is recognised by failing while another one does not.
+
+use crate::rules::scheduling::apply::end_without_result;
+use crate::rules::scheduling::objections::Objection;
+use crate::rules::scheduling::retry::candidates;
+use crate::scheduler::LeaseEnd;
+use crate::world::{RowOutcome, TaskRow, World};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, AgentJoined, Diagnostic, DurationMs, FailureCode, JobCancelRequested, JobId, RequeueReason, ShardIndex,
+    ShardRequeued, Timestamp,
+};
+
+/// The codes with which an agent reports that a program has not started. After the start, it reports only `lost`.
+const NOT_STARTED: [FailureCode; 20] = [
+    FailureCode::AgentDisk,
+    FailureCode::AgentTooSmall,
+    FailureCode::ArgumentsTooLong,
+    FailureCode::BadPayload,
+    FailureCode::BlobUnreachable,
+    FailureCode::FolderNotShared,
+    FailureCode::GpuUnavailable,
+    FailureCode::InterpreterNotFound,
+    FailureCode::Killed,
+    FailureCode::LauncherFailed,
+    FailureCode::NetworkNotAllowed,
+    FailureCode::NotStartedInTime,
+    FailureCode::ProgramNotFound,
+    FailureCode::ProgramNotStarted,
+    FailureCode::PythonNotFound,
+    FailureCode::PythonNotStarted,
+    FailureCode::SandboxUnavailable,
+    FailureCode::ScratchUnwritable,
+    FailureCode::SecretNotProvided,
+    FailureCode::UnknownKind,
+];
+/// A pool's machine needs the time for a task's limit, or this percentage of its lifetime, whichever is less.
+const LIFETIME_PERCENT: u64 = 75;
+
+/// Returns whether tasks whose attempt has ended without a result run in place, and may have started.
+pub fn forbids_repeat(world: &World, e: &ShardRequeued, reported: Option<&Diagnostic>) -> bool {
+    let is_unstarted = reported.is_some_and(|it| NOT_STARTED.contains(&it.code) || it.code.shortage().is_some());
+    world.jobs[e.job].in_place().is_some() && !is_unstarted && e.reason != RequeueReason::Cancelled
+}
+
+/// Ends the leases that an agent would start again, because it may have restarted since it got them.
+pub fn agent_joined(world: &mut World, e: &AgentJoined) {
+    let is_same_process = e.capabilities.is_ephemeral || !e.held.is_empty();
+    if is_same_process {
+        return;
+    }
+    let runs_in_place = |id| world.jobs.unfinished(id).is_some_and(|job| job.in_place().is_some());
+    let grants = world.scheduler.leases().of(e.agent).iter().filter(|grant| runs_in_place(grant.job));
+    for (job, attempt, shards) in Vec::from_iter(grants.map(|it| (it.job, it.attempt, it.shards.clone()))) {
+        world.working_on(job);
+        let end = LeaseEnd { agent: e.agent, job, attempt, shards: &shards, freed_by: world.batch.index };
+        end_without_result(world, end, RequeueReason::Revoked, None);
+    }
+}
+
+/// Cancels the jobs whose tasks may have run in the part of the history that a recovery has lost.
+pub fn cluster_recovered(world: &mut World) {
+    let jobs = world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.in_place().is_some());
+    for job in Vec::from_iter(jobs.map(|(id, _)| id)) {
+        let reason = Some("the cluster was restored, and its tasks may have run in place since".into());
+        world.jobs.request_cancellation(&JobCancelRequested { job, reason }, world.batch.index);
+    }
+}
+
+/// Identifies an agent's machine. A pool starts one agent after another on the same broken host.
+fn machine_of(world: &World, agent: AgentId) -> String {
+    let is_pooled = world.scheduler.workers()[agent].is_pooled;
+    if is_pooled { world.agents[agent].capabilities.host.clone() } else { agent.to_string() }
+}
+
+/// Extends or ends the run of failures of a row's machine.
+pub(super) fn count_row(world: &mut World, row: &TaskRow) {
+    if let Some(folder) = world.jobs[row.job].in_place()
+        && row.outcome != RowOutcome::Cancelled
+    {
+        let machine = (folder.user, machine_of(world, row.agent));
+        let now = world.elapsed();
+        world.scheduler.track_records_mut().streaks.count(machine, row.has_succeeded, now);
+    }
+}
+
+/// Returns why a task that runs in place should not be risked on an agent. `wake_at` is told when that may lapse.
+pub fn objection(
+    world: &World,
+    (id, task): (JobId, ShardIndex),
+    agent: AgentId,
+    wake_at: impl Fn(Timestamp),
+) -> Option<Objection> {
+    let job = &world.jobs[id];
+    let user = job.in_place()?.user;
+    let worker = &world.scheduler.workers()[agent];
+    let lifetime_ms = if worker.is_pooled { worker.lifetime.unwrap_or_default().0 } else { 0 };
+    let stay_min = job.time_limit(task)?.min(DurationMs(lifetime_ms / 100 * LIFETIME_PERCENT));
+    if !worker.stays_for(stay_min, world.elapsed()) {
+        return Some(Objection::LeavesTooSoon);
+    }
+
+    let pause_of = |agent| world.scheduler.track_records().streaks.pause(&(user, machine_of(world, agent)));
+    let pause = pause_of(agent).filter(|pause| pause.applies(job.created_elapsed, world.elapsed()))?;
+    // If every machine is failing, the program is to blame.
+    candidates(world, id, task).find(|other| pause_of(*other).is_none())?;
+    wake_at(world.clocks().date_of(pause.until));
+    Some(Objection::FailingInPlace(agent))
+}
