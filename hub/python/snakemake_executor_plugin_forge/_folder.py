@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import time
 from collections.abc import Collection, Iterable
@@ -18,6 +19,8 @@ from ._layout import Layout, is_within, is_within_any
 
 #: A file that was changed less than this before the run, such as its log, may still be changing.
 SETTLED_SECONDS = 60
+#: The name that another job's output has while it is being downloaded.
+_PARTIAL = re.compile(r"\.[0-9a-f]{16}\.part")
 
 
 class Folder:
@@ -71,10 +74,14 @@ class Folder:
                 withheld[path] = "beyond --forge-folder-mb"
         skipped.update(map(str, Path.home().resolve().glob(".*")))
         skipped.update(os.path.join(root, ".snakemake") for root in self.roots)
+
+        def is_skipped(path: Path) -> bool:
+            return str(path) in skipped or bool(_PARTIAL.fullmatch(path.name))
+
         paths = set()
         placeholders = {}
         for root in (Path(root) for root in self.roots if not layout.is_in_place(root)):
-            found = _folder.select(root, keeps_links=False, is_skipped=lambda path: str(path) in skipped)
+            found = _folder.select(root, keeps_links=False, is_skipped=is_skipped)
             sent = {}
             for name, source in found.files.items():
                 steps = (source, *source.parents, source.resolve())
