@@ -27,6 +27,7 @@ from .errors import (
 )
 from .executors import _joblib_hook
 from .executors._executor import Executor
+from .executors._pool import AsyncResult, Pool
 from .functions._pickling import Ref
 from .functions._values import PythonJob
 from .functions.state import _imports
@@ -40,6 +41,7 @@ from .kinds._methods import Kinds
 from .kinds._results import Estimate, Histogram, Losses, Video
 
 __all__ = [
+    "AsyncResult",
     "AuthenticationError",
     "CallError",
     "CallOptions",
@@ -63,6 +65,7 @@ __all__ = [
     "LocalClient",
     "Losses",
     "NotFoundError",
+    "Pool",
     "PythonJob",
     "Ref",
     "Runner",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from ._runner import Runner, joblib_caller
 from .display import _display
 from .errors import CallError, JobError, NotFoundError
-from .executors import _pool
+from .executors import _queue
 from .functions import _workers
 from .functions._calls import Caller
 from .functions._core import error_origins, python_core_of
@@ -126,7 +126,7 @@ class Client(Runner):
 
     def close(self) -> None:
         """Wait for this client's executors, end its idle workers, and disconnect. Other jobs keep running."""
-        _pool.close_all(self._transport, abort=False)
+        _queue.close_all(self._transport, abort=False)
         _workers.of_client(self._transport).retire()
         self._transport.close()
 
@@ -135,7 +135,7 @@ class Client(Runner):
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None:
-            _pool.close_all(self._transport, abort=True)
+            _queue.close_all(self._transport, abort=True)
         self.close()
 
     def __reduce__(self) -> NoReturn:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from .errors import InvalidRequestError
 from .executors._executor import Executor
+from .executors._pool import Pool
 from .files._destination import WorkdirDestination
 from .files._inputs import PathLike, Paths, listed
 from .functions import _keywords
@@ -175,6 +176,31 @@ class Runner:
         """
         _options.reject_keywords("executor", misplaced)
         return Executor(self._caller("executor"), max_workers, initializer, initargs, max_tasks_per_child)
+
+    def pool(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        **misplaced: NoReturn,
+    ) -> Pool:
+        """Return a replacement for a `multiprocessing.Pool`. Its arguments and options are those of an `executor`.
+
+        Examples
+        --------
+        >>> with hub.pool() as pool:
+        ...     pool.starmap(pow, [(2, 10), (3, 2)])
+        [1024, 9]
+        """
+        _options.reject_keywords("pool", misplaced)
+        if processes is not None and processes < 1:
+            raise ValueError("processes must be at least 1")
+        if maxtasksperchild is not None and not (isinstance(maxtasksperchild, int) and maxtasksperchild > 0):
+            raise ValueError("maxtasksperchild must be a positive int or None")
+        caller = self._caller("executor")
+        executor = Executor(caller, processes, initializer, tuple(initargs), maxtasksperchild)
+        return Pool(executor, has_own_inputs=any(map(callable, caller.inputs)))
 
     def run(
         self,

@@ -107,6 +107,11 @@ class CallError(JobFailedError):
     type_name: str | None = None
     message: str | None = None
     traceback: str | None = None
+    #: Whether the exception whose cause this is shows the hints, so that they come last.
+    _has_passed_on_hints = False
+
+    def __str__(self) -> str:
+        return plain(self.detail) if self._has_passed_on_hints else super().__str__()
 
 
 class WorkerError(CallError, BrokenProcessPool):

@@ -169,6 +169,8 @@ class Reader:
         # Pages with fixed ports get loopback addresses that no other reader has.
         self.network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}"
         self.environment = environment | {"NETWORK": self.network, "STATE": str(self.state)}
+        #: What the Python interpreter runs before the first block.
+        self.python_preamble = ""
         self.interpreters: dict[str, subprocess.Popen[str]] = {}
         self.check("sh", f"source '{FIXTURES}'", "")
 
@@ -224,7 +226,7 @@ class Reader:
         """Returns the exit code and the output of a script."""
         if language not in self.interpreters:
             self.interpreters[language] = subprocess.Popen(
-                ["bash", "-c", SHELL] if language == "sh" else ["python3", "-u", "-c", PYTHON],
+                ["bash", "-c", SHELL] if language == "sh" else ["python3", "-u", "-c", self.python_preamble + PYTHON],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,

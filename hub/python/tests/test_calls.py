@@ -227,7 +227,7 @@ def test_cached_function_travels_by_value(hub: Client) -> None:
 def test_errors_that_occur_only_remotely_have_a_fix(hub: Client) -> None:
     with pytest.raises(FileNotFoundError) as missing:
         hub.submit(open, "table.csv").result()
-    assert "hub.options(inputs=...)" in str(missing.value.__cause__)
+    assert "hub.options(inputs=...)" in missing.value.__notes__[-1]
     with pytest.raises(JobFailedError, match="max_credits") as poor:
         hub.options(batch_size=2, max_credits="0.01").map(abs, [-1, -2, -3])
     assert hub.job(poor.value.job_id).retry(max_credits=5).result() == [1, 2, 3]
@@ -250,4 +250,4 @@ def test_failure_names_the_variable_that_the_call_lacked(hub: Client, monkeypatc
     for name, is_named in {"ONLY_HERE": True, "NOWHERE": False}.items():
         with pytest.raises(KeyError) as raised:
             hub.submit(lambda name: os.environ[name], name).result()
-        assert ("hub.options(env=" in str(raised.value.__cause__)) == is_named
+        assert ("hub.options(env=" in raised.value.__notes__[-1]) == is_named

@@ -131,6 +131,22 @@ def test_dask_and_joblib_see_the_size_of_the_cluster() -> None:
         assert dask.delayed(sum)([dask.delayed(abs)(-n) for n in range(5)]).compute(scheduler=pool) == 10
 
 
+def test_dask_shuffle_is_right_or_refused(hub: Client) -> None:
+    dask, bag, frames = map(pytest.importorskip, ["dask", "dask.bag", "dask.dataframe"])
+
+    def shuffles() -> list[object]:
+        left = frames.from_dict({"key": range(100)}, npartitions=3)
+        right = frames.from_dict({"key": range(99, -1, -1)}, npartitions=3)
+        return [left.merge(right), bag.from_sequence([*range(100)] * 2, npartitions=3).groupby(str)]
+
+    with hub.executor(2) as pool:
+        for graph in shuffles():
+            with pytest.raises(forge_hub.UnpicklableError, match="Dask would shuffle"):
+                dask.compute(graph, scheduler=pool)
+        with dask.config.set({"dataframe.shuffle.method": "tasks"}):
+            assert [len(dask.compute(graph, scheduler=pool)[0]) for graph in shuffles()] == [100, 100]
+
+
 def test_joblib_fills_a_memory_map_or_refuses_to(hub: Client, host: Client, tmp_path: Path) -> None:
     joblib, numpy = pytest.importorskip("joblib"), pytest.importorskip("numpy")
     output = numpy.memmap(tmp_path / "output", mode="w+", shape=3)

@@ -179,7 +179,7 @@ def test_file_that_was_not_sent_is_listed_and_cannot_be_opened(hub: Client) -> N
     assert sorted(hub.submit(glob.glob, "data/*").result()) == sorted(glob.glob("data/*"))
     with pytest.raises(PermissionError) as raised:
         hub.submit(Path.read_text, Path("data/b.txt")).result()
-    assert "inputs=" in str(raised.value.__cause__)
+    assert "inputs=" in raised.value.__notes__[-1]
 
 
 def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,7 +197,7 @@ def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch:
     assert hub.options(env={"CUTOFF": "0.9"}).submit(cutoff).result() == cutoff()
     with pytest.raises(KeyError) as raised:
         hub.submit(lambda: os.environ["CUTOFF"]).result()
-    assert "`CUTOFF` is set here" in str(raised.value.__cause__)
+    assert "`CUTOFF` is set here" in raised.value.__notes__[-1]
 
 
 def test_file_in_the_workers_home_is_named(hub: Client) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from cluster import Cluster
 from mentions import mentions, problem
 from pages import DEADLINE_S, Reader, blocks, missing_line
 
@@ -46,11 +47,21 @@ PROGRAMS = {
     "sweeps.md": ["ffmpeg"],
     "video.md": ["ffmpeg"],
 }
+ON_A_CLUSTER = """
+import forge_hub, os
+os.environ["FORGE_CONFIG_DIR"] = {config!r}
+forge_hub.Client._pins_packages = {pins}
+forge_hub.local = lambda **_: forge_hub.Client()
+"""
 
 
 def is_followed(page: Path) -> bool:
     is_slow = any(page.match(slow) for slow in SLOW)
     return (IS_FULL or not is_slow) and any(block.runs for block in blocks(page.read_text()))
+
+
+def starts_local_hub(page: Path) -> bool:
+    return any(block.runs and "forge_hub.local(" in block.text for block in blocks(page.read_text()))
 
 
 def name(page: Path) -> str:
@@ -85,12 +96,34 @@ def reader(tmp_path: Path, environment: dict[str, str]) -> Iterator[Reader]:
 
 @pytest.mark.parametrize("page", list(filter(is_followed, PAGES)), ids=name)
 def test_page_works_as_written(page: Path, reader: Reader) -> None:
+    follow(page, reader)
+
+
+@pytest.fixture(scope="module")
+def two_machines() -> Iterator[Cluster]:
+    with Cluster() as cluster:
+        cluster.start_team()
+        for agent in ("a1", "a2"):
+            cluster.forge(f"provider create {agent}-owner")
+            cluster.forge(f"project set default --allow-provider {agent}-owner")
+            cluster.add_agent(agent, f"--sandbox required --hostname {agent}", 1, f"--provider {agent}-owner")
+        yield cluster
+
+
+@pytest.mark.parametrize("page", list(filter(starts_local_hub, PAGES)), ids=name)
+def test_python_recipes_work_on_a_cluster(page: Path, reader: Reader, two_machines: Cluster) -> None:
+    """Plain `local()` hides what a recipe takes for granted: the client's files, and one temporary folder."""
+    reader.python_preamble = ON_A_CLUSTER.format(config=two_machines.variables["FORGE_CONFIG_DIR"], pins=IS_FULL)
+    follow(page, reader)
+
+
+def follow(page: Path, reader: Reader) -> None:
     for program in PROGRAMS.get(page.name, ()):
         if not shutil.which(program, path=reader.environment["PATH"]):
             pytest.skip(f"this machine lacks {program}")
     steps = blocks(page.read_text())
     scripts = "\n".join(block.text for block in steps if block.runs)
-    for module in ("matplotlib", "numpy", "pandas", "sklearn", "xarray"):
+    for module in ("dask", "matplotlib", "numpy", "pandas", "sklearn", "xarray"):
         if f"import {module}" in scripts or f"from {module}" in scripts:
             pytest.importorskip(module)
     shutil.copytree(ROOT / "hub/examples", reader.folder / "hub/examples")

@@ -18,7 +18,7 @@ from proxy import Proxy
 
 import forge_hub
 from forge_hub import Client, LocalClient
-from forge_hub.executors import _pool
+from forge_hub.executors import _queue
 from forge_hub.transport import _transport, _waiting
 
 
@@ -135,7 +135,7 @@ def test_sleeping_executor_gets_the_values_that_exist(
         if is_deleted:
             job.delete()
         later = pool.submit(abs, -2)
-        wait_until(lambda: len(pool._pool._feeds) == 2)
+        wait_until(lambda: len(pool._queue._feeds) == 2)
         proxy.rule = lambda *_: None
     assert later.result() == 2
     if is_deleted:
@@ -147,7 +147,7 @@ def test_sleeping_executor_gets_the_values_that_exist(
 def test_job_stays_open_only_while_its_executor_sends_keepalives(
     hub: Client, client: Client, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_pool, "KEEPALIVE_SECONDS", 0.1)
+    monkeypatch.setattr(_queue, "KEEPALIVE_SECONDS", 0.1)
     with client.options(set={"idle_timeout": 2}).executor(1) as pool:
         job = hub.job(pool.submit(os.getenv, "FORGE_JOB").result())
         with pytest.raises(TimeoutError):

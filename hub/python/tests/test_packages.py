@@ -114,7 +114,7 @@ def test_executor_stays_in_its_job_when_its_calls_begin_to_need_packages(offline
     with offline.executor(1) as pool:
         job = pool.submit(os.getenv, "FORGE_JOB").result()
         # The package is not installed here, so the client cannot discover it.
-        pool._pool.sender.fields["packages"] = ["greeting==1.0"]
+        pool._queue.sender.fields["packages"] = ["greeting==1.0"]
         assert pool.submit(describe).result() == (job, "1.0")
 
 
@@ -154,7 +154,7 @@ def test_dependency_that_the_client_ships_is_not_installed(offline: forge_hub.Cl
 def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> None:
     with pytest.raises(ModuleNotFoundError) as raised:
         offline.options(packages=["greeting==1.0"]).map(lambda name: __import__(name), ["_pytest"])
-    assert f"packages=['pytest=={pytest.__version__}']" in str(raised.value.__cause__)
+    assert f"packages=['pytest=={pytest.__version__}']" in raised.value.__notes__[-1]
 
 
 def test_warning_filters_of_scikit_learn_need_no_packages(

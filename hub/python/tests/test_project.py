@@ -42,7 +42,6 @@ with forge_hub.Client(*sys.argv[1:]) as client:
             (ROOT / "conf" / name).write_text(text)
             assert hub.map(read, [name]) == [read(name)]
             assert pool.submit(read, "a.yaml").result() == captured
-    (ROOT / "run.log").touch()
     first = hub.submit(worker).result()
     (ROOT / "run.log").write_text("progress")
     assert hub.submit(worker).result() == first

@@ -134,18 +134,52 @@ def test_initializers_model_survives_a_sweep(session: Session) -> None:
     """)
 
 
-def test_cache_lasts_until_its_function_changes(session: Session) -> None:
+def test_cache_lasts_until_the_script_changes(session: Session) -> None:
     session.run("""
         @functools.cache
         def cached(): return name, os.urandom(8)
+        def use(_): return cached()
         name = "small"
-        models = set()
-        for rate in range(3):
-            models.add(pool.submit(lambda: (cached(), rate)).result()[0])
-        @functools.cache
-        def cached(): return "large", 0
-        assert len(models) == 1 and pool.submit(cached).result()[0] == "large"
+        assert len({pool.submit(each, 0).result() for each in (use, lambda _: cached(), use, lambda x: use(x))}) == 1
+        name = "large"
+        # Another function sees the change first.
+        pool.submit(lambda: name).result()
+        assert pool.submit(cached).result()[0] == "large"
     """)
+
+
+def test_class_attribute_that_a_call_has_created_goes_with_a_change(session: Session) -> None:
+    session.run("""
+        class Tables:
+            @classmethod
+            def get(cls):
+                if not hasattr(cls, "table"): cls.table = [rate]
+                return cls.table
+        for rate in (1, 2):
+            assert pool.submit(Tables.get).result() == [rate]
+    """)
+
+
+def test_module_that_a_call_cannot_reach_is_neither_examined_nor_sent(hub: LocalClient, tmp_path: Path) -> None:
+    with contextlib.closing(Session(hub, tmp_path)) as session:
+        session.run("""
+            write("customers.py", "import os\\nclass Trap:\\n def __reduce__(self): os._exit(1)")
+            write("rates/__init__.py", "")
+            write("rates/late.py", "import factors\\ndef read(): return factors.KNOWN")
+            write("factors.py", "KNOWN = []")
+            import customers, rates
+            from factors import KNOWN
+            customers.cached = customers.Trap()
+            KNOWN.append(1)
+            check(abs)
+            check(lambda _: KNOWN)
+            del customers.cached
+            KNOWN.append(2)
+            def read():
+                from rates import late
+                return late.read()
+            assert hub.submit(read).result() == [1, 2]
+        """)
 
 
 def test_call_that_is_overtaken_sees_its_own_snapshot(session: Session) -> None:
@@ -304,7 +338,7 @@ def test_computed_name_has_to_be_sent(session: Session) -> None:
     session.run("""
         hidden = 7
         error = pool.submit(lambda: eval("hidden")).exception()
-        assert type(error) is NameError and "send=" in error.__notes__[0], error
+        assert type(error) is NameError and "send=" in error.__notes__[-1], error
         assert hub.options(send="hidden").submit(lambda: eval("hidden")).result() == 7
     """)
 
@@ -313,7 +347,8 @@ def test_computed_name_never_finds_what_an_earlier_call_was_sent(session: Sessio
     session.run("""
         with hub.executor(1) as single:
             notes = []
-            single.submit(lambda: notes.append(1)).result()
+            def add(): notes.append(1)
+            single.submit(add).result()
             assert type(single.submit(lambda: eval("notes")).exception()) is NameError
             assert single.submit(lambda: notes).result() == [1]
     """)

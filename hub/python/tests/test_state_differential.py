@@ -115,6 +115,36 @@ def everything(x):
             found.append(type(error))
     return found
 """
+#: Cells that reset a memo or a lazily loaded value, each in its own way. `remembered` reads all of them.
+RESETS = [
+    """NAME = {n}
+_model = None
+def predict(x):
+    global _model
+    if _model is None: _model = [NAME]
+    return _model
+""",
+    "NAME = {n}; _model = None",
+    "known = dict()\ndef formula(x): return known.setdefault(x, x + {n})",
+    "@functools.cache\ndef weights(): return SIZE\nSIZE = {n}",
+    "SIZE = {n}; weights.cache_clear()",
+    "class Lazy:\n    held = None\n    def get(self): Lazy.held = Lazy.held or [DEPTH]; return Lazy.held\nDEPTH = {n}",
+    "DEPTH = {n}; Lazy.held = None",
+    "seen = dict(); recall = lambda x: seen.setdefault(x, {n})",
+]
+SCRIPT += "\n".join(["import functools", *(cell.format(n=0) for cell in RESETS)])
+# A direct call would fill the memos here, and thus change what is sent.
+SCRIPT += """
+def remembered(x): return predict(x), formula(x), weights(), Lazy().get(), recall(x)
+def check_memos():
+    global _model
+    expected = remembered(0)
+    _model = Lazy.held = None
+    known.clear(); seen.clear(); weights.cache_clear()
+    got = [*hub.map(remembered, [0]), pool.submit(remembered, 0).result()]
+    assert got == [expected] * 2, (got, expected)
+    assert pool.submit(recall, 0).result() == expected[-1]
+"""
 IPYTHON = """
 import os, sys
 from IPython.core.interactiveshell import InteractiveShell
@@ -207,7 +237,7 @@ error = pool.submit(lambda: eval("unnamed")).exception()
 assert isinstance(error, NameError), error
 assert hub.options(send="unnamed").submit(lambda: eval("unnamed")).result() == 4
 """,
-    """# What a call sets stays until that variable changes here.
+    """# What a call sets in the script stays until anything changes here, and in a module until that variable does.
 count = 0
 def bump():
     global count
@@ -220,7 +250,7 @@ count = 5
 got.append(pool.submit(bump).result())
 config.RATE = 20
 got.append(pool.submit(bump).result())
-assert got == [(1, 11), (2, 12), (6, 13), (7, 21)], got
+assert got == [(1, 11), (2, 12), (6, 13), (6, 21)], got
 """,
 ]
 
@@ -280,7 +310,7 @@ class User:
 # Few numbers, so that a variable often returns to an earlier value.
 cells = st.builds(
     str.format,
-    st.sampled_from(DEFINITIONS + ASSIGNMENTS + MUTATIONS + RELOADS),
+    st.sampled_from(DEFINITIONS + ASSIGNMENTS + MUTATIONS + RELOADS + [f"{cell}\ncheck_memos()" for cell in RESETS]),
     n=st.integers(min_value=0, max_value=2),
 )
 edits = st.lists(st.sampled_from(list(TOKENS)), max_size=1)
@@ -289,6 +319,7 @@ calls = st.just("everything") | st.sampled_from(FUNCTIONS)
 #: Some changes, a function to call, and whether to wait for it before the next changes.
 rounds = st.tuples(changes, calls, st.booleans())
 EVERY_EDIT = [([token], "edited", True) for token in TOKENS]
+EVERY_RESET = [([cell.format(n=n) + "\ncheck_memos()" for n, cell in enumerate(["", *RESETS])], "variables", True)]
 
 
 @pytest.mark.timeout(0 if SEQUENCES else 300)
@@ -308,6 +339,7 @@ EVERY_EDIT = [([token], "edited", True) for token in TOKENS]
     uses_ipython=st.booleans(),
 )
 @example(sequence=EVERY_EDIT, clause="".join(CLAUSES), is_isolated=True, uses_ipython=True)
+@example(sequence=EVERY_RESET, clause="pass", is_isolated=True, uses_ipython=False)
 @example(sequence=[(["literal", RELOAD], "study.read", True)], clause="", is_isolated=False, uses_ipython=True)
 def test_calls_keep_the_contract(
     hub: LocalClient,

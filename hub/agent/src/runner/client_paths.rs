@@ -68,7 +68,7 @@ mod tests {
             r"/ /tmp /etc/a /task/work /a/../proc //proc C:\a /opt /opt/conda/a /data/a /app /link/a /users/a/b/c";
         let paths = "/users/a/b /tmp/a".split(' ').chain(refused.split(' '));
         let folders = paths.map(|path| ClientFolder { path: path.into(), input: ".".into() }).collect();
-        let wanted = ClientPaths { home: Some("/users/a".into()), folders, save: None };
+        let wanted = ClientPaths { home: Some("/users/a".into()), folders, ..ClientPaths::default() };
         let volume = Mount::in_place("/data".into(), false);
         let selected = select(&wanted, &["/opt/conda".into()], &[volume], image.path().to_str(), false);
         assert_eq!(selected, ClientPaths { folders: wanted.folders[..2].to_vec(), ..wanted });

@@ -39,6 +39,8 @@ pub const HOME: &str = "home";
 pub const TMP: &str = "tmp";
 /// In a mount namespace, the directory that contains [`WORK`] and [`HOME`]. [`TMP`] is in the root.
 pub const MOUNTED_BASE: &str = "/task";
+/// Where a [`HomeCache`] is in a mount namespace.
+pub const MOUNTED_CACHE: &str = "/task/cache";
 
 /// How a runner confines itself. It applies to all of the runner's tasks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -77,6 +79,15 @@ pub struct CommandProfile {
     /// The folder in which tasks start instead of [`WORK`].
     pub folder: Option<String>,
     pub umask: Option<u32>,
+    pub home_cache: Option<HomeCache>,
+}
+
+/// A writable folder of the agent that outlasts its tasks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct HomeCache {
+    pub source: String,
+    /// A task that fills it beyond this size is out of disk space.
+    pub bytes_max: u64,
 }
 
 impl CommandProfile {
@@ -111,6 +122,16 @@ impl Profile {
     /// Returns whether the runner builds a job's software.
     pub(super) fn is_installer(&self) -> bool {
         self.commands.as_ref().is_some_and(|commands| commands.is_installer)
+    }
+
+    pub(super) fn home_cache(&self) -> Option<&HomeCache> {
+        self.commands.as_ref()?.home_cache.as_ref()
+    }
+
+    /// Returns the path of the [`HomeCache`] as tasks see it.
+    pub(super) fn cache_path(&self) -> Option<String> {
+        let source = &self.home_cache()?.source;
+        Some(if self.isolation.has_namespaces() { MOUNTED_CACHE.into() } else { source.clone() })
     }
 
     pub(super) fn mounts(&self) -> impl Iterator<Item = &Mount> {

@@ -49,7 +49,7 @@ pub(crate) mod writable;
 pub use cgroup::findings as cgroup_findings;
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
-pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};
+pub(crate) use message::{End, HomeCache, Mount, NOBODY, Report, USER, Usage};
 pub use mode::{SandboxMode, findings as sandbox_findings};
 pub use policy::SandboxPolicy;
 pub(crate) use process::{Observer, killed};

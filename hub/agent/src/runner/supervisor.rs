@@ -21,6 +21,8 @@ const SAMPLE_COST_FACTOR: u32 = 20;
 const SLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Disk space is measured less often, because it takes a walk of the directory.
 const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// A task's `~/.cache` may have many files, so it is measured only once the disk has lost this much free space.
+const CACHE_GROWTH_BYTES_MIN: u64 = 16 << 20;
 /// Replaces [`SCRATCH_INTERVAL`] while neither the task's memory nor the free disk space changes.
 const QUIET_SCRATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the confined process may take to finish a report that it has begun to send.
@@ -291,7 +293,11 @@ impl Confined {
         folders.extend([WORK, HOME, TMP]);
         let listed_bytes = usage::disk_bytes(&folders, &self.profile.input_inodes);
         let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
-        held.disk_bytes(listed_bytes, lost_bytes) > limit.saturating_add(order.input_bytes)
+        let has_overfilled_cache = self.profile.home_cache().is_some_and(|cache| {
+            lost_bytes() > CACHE_GROWTH_BYTES_MIN
+                && usage::disk_bytes(&[&cache.source], &BTreeSet::new()) > cache.bytes_max
+        });
+        has_overfilled_cache || held.disk_bytes(listed_bytes, lost_bytes) > limit.saturating_add(order.input_bytes)
     }
 
     /// Kills and reaps the confined process, and returns how it ended. If it sent no report, this is the task's

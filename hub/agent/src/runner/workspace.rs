@@ -2,6 +2,7 @@
 //!
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
+mod additions;
 mod client;
 mod copy;
 mod links;
@@ -13,7 +14,7 @@ pub use written::Written;
 use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
-use super::message::{CommandProfile, HOME, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
+use super::message::{CommandProfile, HOME, HomeCache, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
@@ -63,6 +64,9 @@ pub struct Access {
     /// The folder of this machine in which tasks start, if they run in place.
     pub folder: Option<String>,
     pub umask: Option<u32>,
+    pub home_cache: Option<HomeCache>,
+    /// Whether to prepare for [`Workspace::add_shared_inputs`].
+    pub is_extensible: bool,
 }
 
 /// The inputs that all tasks of a workspace have.
@@ -94,6 +98,12 @@ pub struct Workspace {
     own_input_bytes: u64,
     /// See [`SharedInputs::prefix`].
     pub prefix: String,
+    /// Where tasks find their cache, if `~/.cache` is taken by the agent's software.
+    pub unlinked_cache: Option<String>,
+    /// The shared inputs, if more can be added. No other workspace then has the same folders.
+    extensible_inputs: Option<Vec<InputFile>>,
+    /// The read-only files among them that were added later, and so may lack a mount.
+    added_files: Vec<String>,
     workdir: Option<Workdir>,
     shared_copies: SharedCopies,
     /// The copy of each mounted input, by the inode of the empty file or folder that it is mounted on.
@@ -162,6 +172,10 @@ impl Workspace {
             writable_inputs: BTreeMap::new(),
             own_input_bytes: 0,
             prefix: inputs.prefix.into(),
+            unlinked_cache: None,
+            added_files: Vec::new(),
+            extensible_inputs: (access.is_extensible && inputs.files.len() <= additions::FILES_MAX)
+                .then(|| inputs.files.to_vec()),
             workdir: inputs.is_workdir.then(|| Workdir::new(inputs.prefix)),
             shared_copies: SharedCopies::default(),
             mounted_inputs: BTreeMap::new(),
@@ -201,20 +215,26 @@ impl Workspace {
             client,
             folder: access.folder,
             umask: access.umask,
+            home_cache: access.home_cache,
         });
         // The runner creates mount points in the home and temporary directories, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
+        workspace.create_cache_folder().map_err(unwritable)?;
+        workspace.take_snapshots().map_err(unwritable)?;
+        Ok(workspace)
+    }
 
-        let mut skipped = workspace.profile.input_inodes.clone();
-        if has_workdir {
-            let (_, identity) = tree::inspect(&workspace.base, WORK).map_err(unwritable)?;
+    /// Records the state to which [`Workspace::reset`] returns.
+    fn take_snapshots(&mut self) -> io::Result<()> {
+        let mut skipped = self.profile.input_inodes.clone();
+        if self.workdir.is_some() {
+            let (_, identity) = tree::inspect(&self.base, WORK)?;
             skipped.insert(identity.inode);
         }
         for name in [WORK, HOME, TMP] {
-            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &skipped);
-            workspace.snapshots.push((name, snapshot.map_err(unwritable)?));
+            self.snapshots.push((name, Snapshot::take(self.base.as_fd(), name.as_ref(), &skipped)?));
         }
-        Ok(workspace)
+        Ok(())
     }
 
     /// Creates the inputs and the symbolic `links` that all tasks share.
@@ -294,7 +314,8 @@ impl Workspace {
         path: &Path,
         host: &mut dyn Host,
     ) -> Result<(), Stop> {
-        if is_shared && let Some(copy) = self.shared_copies.locate(input.path()) {
+        // A file that is added to a running worker is missing from the copy of its folder.
+        if is_shared && let Some(copy) = self.shared_copies.locate(input.path()).filter(|copy| copy.exists()) {
             if self.profile.isolation.has_namespaces() {
                 // The runner mounts the copy on this empty file.
                 return File::create_new(path).map(drop).map_err(unwritable);
@@ -325,6 +346,9 @@ impl Workspace {
         let mut folder = self.work.try_clone()?;
         for path in paths {
             folder = create_folder(&folder, last_name(path), is_writable(path))?;
+            if self.extensible_inputs.is_some() {
+                folder = self.behind_mount(folder)?;
+            }
         }
         Ok(folder)
     }

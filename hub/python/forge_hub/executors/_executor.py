@@ -13,10 +13,11 @@ from concurrent.futures import Future
 from concurrent.futures.process import BrokenProcessPool
 from typing import Any, ParamSpec, TypeVar
 
+from ..errors import UnpicklableError
 from ..functions import _remote
 from ..functions._calls import Caller, name_of
 from ..functions.state._tracker import one_submission
-from ._pool import Pool
+from ._queue import CallQueue
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,18 +38,20 @@ class Executor(concurrent.futures.Executor):
         max_tasks_per_child: int | None,
     ) -> None:
         _check_positive(max_workers=max_workers, max_tasks_per_child=max_tasks_per_child)
-        self._pool = Pool(caller, max_workers, initializer, initargs)
-        self._pool.sender.fields["calls_per_worker"] = max_tasks_per_child
-        weakref.finalize(self, self._pool.close).atexit = False
+        self._queue = CallQueue(caller, max_workers, initializer, initargs)
+        self._queue.sender.fields["calls_per_worker"] = max_tasks_per_child
+        if not caller.is_on_this_machine:
+            self._queue.sender.packer.reduce = _refuse_disk_shuffle
+        weakref.finalize(self, self._queue.close).atexit = False
 
     @property
     def _max_workers(self) -> int:
         """The number of workers, under the standard library's private name, which Dask and others read."""
-        return self._pool.size
+        return self._queue.size
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``fn(*args, **kwargs)``, and return its future."""
-        return self._pool.submit(name_of(fn), fn, args, kwargs)
+        return self._queue.submit(name_of(fn), fn, args, kwargs)
 
     def map(
         self,
@@ -70,17 +73,13 @@ class Executor(concurrent.futures.Executor):
             Read the iterables only this many tasks ahead of the results, so that neither has to fit into memory.
         """
         _check_positive(chunksize=chunksize, buffersize=buffersize)
-        if chunksize > 1 and self._pool.sender.inputs.selectors:
-            raise ValueError("calls with their own input files need chunksize=1")
-        name = name_of(fn)
         calls = zip(*iterables, strict=False)
         deadline = None if timeout is None else time.monotonic() + timeout
         if chunksize == 1:
             unsent: Iterator[Future[Any]] = (self.submit(fn, *args) for args in calls)
         else:
-            chunks = iter(lambda: list(itertools.islice(calls, chunksize)), [])
-            unsent = (self._pool.submit(name, _remote.call_each, (fn, each), {}, (each[0], {})) for each in chunks)
-        with contextlib.nullcontext() if any(map(_may_run_code, iterables)) else one_submission():
+            unsent = submit_chunks(self, fn, calls, chunksize)
+        with reading(*iterables):
             futures = deque(itertools.islice(unsent, buffersize))
         values = _results(futures, unsent, deadline)
         return values if chunksize == 1 else (value for chunk in values for value in chunk)
@@ -90,15 +89,15 @@ class Executor(concurrent.futures.Executor):
 
         The workers exit after the last call. With `wait`, this returns once they have.
         """
-        self._pool.close(cancel_futures)
+        self._queue.close(cancel_futures)
         if wait:
-            self._pool.join()
+            self._queue.join()
 
     def terminate_workers(self) -> None:
         """Shut down, and stop the running calls too, whose futures raise `BrokenProcessPool`."""
-        self._pool.close(cancel=True)
-        self._pool.abort(BrokenProcessPool("the workers were terminated"))
-        self._pool.join()
+        self._queue.close(cancel=True)
+        self._queue.abort(BrokenProcessPool("the workers were terminated"))
+        self._queue.join()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # Ctrl-C would reach the workers of a process pool too.
@@ -108,7 +107,33 @@ class Executor(concurrent.futures.Executor):
             self.shutdown()
 
 
-def _may_run_code(iterable: Iterable[Any]) -> bool:
+def submit_chunks(
+    executor: Executor, function: Callable[..., T], calls: Iterator[tuple[Any, ...]], size: int
+) -> Iterator[Future[list[T]]]:
+    """Return an iterator that submits the next `size` calls as one task, and yields the future of their values."""
+    queue = executor._queue  # noqa: SLF001
+    if size > 1 and queue.sender.inputs.selectors:
+        raise ValueError("calls with their own input files need chunksize=1")
+    name = name_of(function)
+    chunks = iter(lambda: list(itertools.islice(calls, size)), [])
+    return (queue.submit(name, _remote.call_each, (function, chunk), {}, seen=(chunk[0], {})) for chunk in chunks)
+
+
+def reading(*iterables: Iterable[Any]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the calls for these items share one snapshot, if no variable can change meanwhile."""
+    return contextlib.nullcontext() if any(map(may_run_code, iterables)) else one_submission()
+
+
+def _refuse_disk_shuffle(obj: Any) -> None:
+    """Raise for the classes and objects of partd, through whose temporary files Dask's workers exchange rows."""
+    kind = obj if isinstance(obj, type) else type(obj)
+    if str(kind.__module__).startswith("partd."):
+        detail = "Dask would shuffle through a temporary folder, which the workers do not share"
+        fix = 'call `dask.config.set({"dataframe.shuffle.method": "tasks"})` before you build the graph'
+        raise UnpicklableError(detail, "unpicklable", [fix])
+
+
+def may_run_code(iterable: Iterable[Any]) -> bool:
     """Return whether reading the next item could run the user's code, and so change a variable."""
     if isinstance(iterable, Iterator):
         return type(iterable) not in (itertools.repeat, itertools.count)
@@ -124,6 +149,7 @@ def _check_positive(**counts: int | None) -> None:
 
 
 def _results(futures: deque[Future[Any]], unsent: Iterator[Future[Any]], deadline: float | None) -> Iterator[Any]:
+    """Yield the values in order, and submit one `unsent` call for each. If the reader stops, cancel the rest."""
     try:
         while futures:
             futures[0].exception(None if deadline is None else deadline - time.monotonic())

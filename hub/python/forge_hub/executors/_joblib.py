@@ -15,8 +15,7 @@ from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from ..errors import ForgeWarning
 from ..functions import _calls, _memmaps, _pickling
-from ..project._host import SHARED_DISK
-from . import _pool
+from ._queue import CallQueue
 
 if TYPE_CHECKING:
     from .._runner import Runner
@@ -41,7 +40,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._client = client
         self._new_caller = new_caller
         self._options: dict[str, Any] = dict(self.backend_kwargs)
-        self._workers: _pool.Pool | None = None
+        self._workers: CallQueue | None = None
         self._concurrency: int | None = None
 
     def _caller(self) -> _calls.Caller:
@@ -57,7 +56,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs > 0:
             return n_jobs
-        self._concurrency = self._concurrency or _pool.concurrency(self._caller())
+        self._concurrency = self._concurrency or self._caller().concurrency()
         # Report at least two workers: with one, joblib would run the calls in this process.
         return max(2, self._concurrency + 1 + n_jobs)
 
@@ -75,8 +74,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         caller = self._caller()
         options = self._options
         self.terminate()
-        self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
-        self._workers.sender.reduce = _memmaps.share if caller.host not in (None, SHARED_DISK) else None
+        self._workers = CallQueue(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
+        self._workers.sender.packer.reduce = _memmaps.share if caller.is_on_this_machine else None
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 

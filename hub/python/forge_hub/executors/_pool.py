@@ -1,498 +1,301 @@
-"""An executor's queue of calls, and threads that add them to an open job, read its values and keep it open.
-
-As in a process pool, a call waits on this side until a worker is about to be free. So cancelling it needs no network
-and cannot come too late, and a future is *running* from the moment at which its call is released.
-
-If the job is closed or deleted while this process sleeps, further calls go to a new one.
-"""
+"""A `multiprocessing.Pool` on top of an executor."""
 
 from __future__ import annotations
 
-import base64
-import contextlib
-import functools
-import itertools
-import logging
-import os
-import struct
-import sys
+import multiprocessing
+import queue
 import threading
 import time
-from collections import OrderedDict, deque
-from collections.abc import Callable
-from concurrent.futures import Future
-from concurrent.futures.process import BrokenProcessPool
-from typing import Any, NamedTuple
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from concurrent.futures import Future, wait
+from typing import Any, Generic, TypeVar
 
-from ..display._progress import Watch
-from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warn, warning_origin
-from ..functions._calls import Caller, Sender
-from ..functions._core import PythonCore, python_core_of
-from ..functions._pickling import Packed
-from ..functions._values import REFRESH_SECONDS, Outcome, Reader
-from ..functions._workers import WorkerGroup
-from ..jobs import _options
-from ..jobs._core import JobCore
-from ..jobs._job import Job, core_of
-from ..project import _environment
-from ..transport import _waiting
-from ..transport._transport import Transport
+from ._executor import Executor, may_run_code, reading, submit_chunks
 
-BATCH_SIZE = 100
-#: Calls of a quick function are sent ahead of time: as many as finish in this time plus a few round trips.
-HORIZON_SECONDS = 0.2
-HORIZON_ROUND_TRIPS = 16
-RELEASED_AHEAD_MAX = 16_384
-#: As in a process pool, one call waits for the next free worker. Otherwise another job would take its CPU.
-EXTRA_CALLS = 1
-NAMES_MAX = 64
-#: How long the hub gets to close or cancel the job.
-FINISH_SECONDS = 3
-RESIZE_SECONDS = 10
-#: The hub closes the job after this long without an addition or a keepalive.
-IDLE_SECONDS = 60
-KEEPALIVE_SECONDS = 10
-#: How long a job is polled for values while other jobs have unfinished calls too.
-SHARED_POLL_SECONDS = 0.05
+T = TypeVar("T")
+Callback = Callable[[Any], object] | None
 
-#: The pools whose threads are running.
-_active: set[Pool] = set()
-_is_exiting = False
+#: By default, a map has at least this many tasks, and four for each worker, as far as it has items.
+CHUNKS_MIN = 1024
+#: How many unfinished tasks `imap` keeps ahead of the workers. It reads further items in the background.
+AHEAD_MAX = 1024
 
 
-def _finish_all() -> None:
-    global _is_exiting
-    _is_exiting = True
-    # The Ctrl-C that ends a script would have reached the workers of a process pool too.
-    is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1")
-    close_all(None, abort=is_interrupted)
+class AsyncResult(Generic[T]):
+    """The result of a `Pool`'s asynchronous methods, like `multiprocessing.pool.AsyncResult`."""
+
+    def __init__(self, future: Future[T]) -> None:
+        self._future = future
+
+    def ready(self) -> bool:
+        """Return whether the calls have finished."""
+        return self._future.done()
+
+    def successful(self) -> bool:
+        """Return whether no call has raised. Raises `ValueError` unless they have finished."""
+        if not self.ready():
+            raise ValueError(f"{self!r} not ready")
+        return self._future.exception() is None
+
+    def wait(self, timeout: float | None = None) -> None:
+        """Wait until the calls have finished, or for `timeout` seconds."""
+        wait([self._future], timeout)
+
+    def get(self, timeout: float | None = None) -> T:
+        """Return the value or raise the exception. Raises `multiprocessing.TimeoutError` after `timeout` seconds."""
+        self.wait(timeout)
+        if not self.ready():
+            raise multiprocessing.TimeoutError
+        return self._future.result()
 
 
-# Finish pools at exit before `concurrent.futures` stops its threads, which callbacks may use. `atexit` runs too late.
-threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_active.clear)
+class Results(Iterator[T]):
+    """The values of an `imap`. After an exception, it continues with the next chunk."""
 
+    def __init__(self, is_ordered: bool) -> None:
+        self._is_ordered = is_ordered
+        #: The chunks in the order in which they are read, and at some point the number of them.
+        self._arrivals: queue.SimpleQueue[Future[list[T]] | int] = queue.SimpleQueue()
+        self._chunk_count: int | None = None
+        self._read_count = 0
+        self._awaited: Future[list[T]] | None = None
+        self._values: deque[T] = deque()
+        self._reading = threading.Lock()
 
-def close_all(transport: Transport | None, abort: bool) -> None:
-    """Shut down the pools of one client, or of all."""
-    for pool in list(_active):
-        if transport in (None, pool.caller.transport):
-            if abort:
-                pool.abort(BrokenProcessPool("the client was closed"))
-            pool.close()
-            pool.join()
+    def feed(self, chunks: Iterator[Future[list[T]]]) -> None:
+        """Take all chunks. If their iterator raises, that is the outcome of one more."""
+        count = 0
+        try:
+            for chunk in chunks:
+                count += 1
+                if self._is_ordered:
+                    self._arrivals.put(chunk)
+                else:
+                    chunk.add_done_callback(self._arrivals.put)
+        except Exception as error:
+            failed: Future[list[T]] = Future()
+            failed.set_exception(error)
+            self._arrivals.put(failed)
+            count += 1
+        self._arrivals.put(count)
 
+    def __next__(self) -> T:
+        return self.next()
 
-def concurrency(caller: Caller) -> int:
-    """Return how many calls with these options the cluster can run at once, or 1 if none."""
-    nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
-    spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
-    plan = caller.transport.json(
-        "POST",
-        "/v1/plans",
-        body=_options.submission("python", spec, caller.options | {"after": None, "idle_timeout": None}),
-    )
-    return max(1, int(plan["capacity"]["concurrency"]))
+    def next(self, timeout: float | None = None) -> T:
+        """Return the next value. Raises `multiprocessing.TimeoutError` after `timeout` seconds."""
+        with self._reading:
+            if not self._values:
+                self._values.extend(self._next_finished(timeout).result())
+            return self._values.popleft()
 
+    def _next_finished(self, timeout: float | None) -> Future[list[T]]:
+        """Wait for the next chunk to finish. After a timeout, the same one is awaited again."""
+        started = time.monotonic()
+        chunk = self._awaited = self._awaited or self._next_chunk(timeout)
+        wait([chunk], None if timeout is None else timeout - (time.monotonic() - started))
+        if not chunk.done():
+            raise multiprocessing.TimeoutError
+        self._awaited = None
+        return chunk
 
-class _Call(NamedTuple):
-    future: Future[Any]
-    name: str
-    packed: Packed
-
-    def unfinished_jobs(self) -> list[JobCore]:
-        """Return the jobs among its arguments whose end the hub has not reported yet."""
-        return [job for job in self.packed.jobs.values() if not job.status.get("ended_at")]
-
-
-class _Feed:
-    """One of a pool's jobs, and the calls that wait for its values."""
-
-    def __init__(self, job: PythonCore) -> None:
-        self.job = job
-        self.reader = Reader(job)
-        self.watch = Watch(job.id, None, False)
-        #: The futures of the job's calls that have no outcome yet, by task.
-        self.futures: dict[int, Future[Any]] = {}
+    def _next_chunk(self, timeout: float | None) -> Future[list[T]]:
+        while self._read_count != self._chunk_count:
+            try:
+                arrival = self._arrivals.get(timeout=timeout)
+            except queue.Empty:
+                raise multiprocessing.TimeoutError from None
+            if isinstance(arrival, Future):
+                self._read_count += 1
+                return arrival
+            self._chunk_count = arrival
+        raise StopIteration
 
 
 class Pool:
-    """Runs calls on at most `max_workers` workers, or else on all of the cluster.
+    """Runs calls on the hub, in place of a `multiprocessing.Pool`, whose methods it has. `Client.pool` returns one.
 
-    A pool `is_for_joblib` if it should behave like loky: it copies the script's globals with each call unless it has
-    an initializer, shares workers with the pools that have the same one, and leaves it to joblib to hold calls back.
+    The calls of a chunk form one task, so they share its time limit and fail together.
     """
 
-    def __init__(
+    def __init__(self, executor: Executor, has_own_inputs: bool) -> None:
+        self._executor = executor
+        self._has_own_inputs = has_own_inputs
+        self._is_closed = self._is_terminated = False
+        self._unfinished: set[Future[Any]] = set()
+        #: The threads that read the iterators of `imap`.
+        self._feeders: list[threading.Thread] = []
+
+    @property
+    def _processes(self) -> int:
+        """The number of workers, under the standard library's private name, which many scripts read."""
+        return self._executor._max_workers  # noqa: SLF001
+
+    def apply(self, func: Callable[..., T], args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None) -> T:
+        """Return ``func(*args, **kwds)``."""
+        return self.apply_async(func, args, kwds).get()
+
+    def apply_async(
         self,
-        caller: Caller,
-        max_workers: int | None,
-        initializer: Callable[..., object] | None,
-        initargs: tuple[Any, ...],
-        is_for_joblib: bool = False,
-    ) -> None:
-        if initializer is not None and not callable(initializer):
-            raise TypeError("initializer must be a callable")
-        self.caller = caller
-        self._max_workers = max_workers
-        self._is_for_joblib = is_for_joblib
-        self.size, self._sized_at = max_workers or concurrency(caller), time.monotonic()
-        #: Why no call can run any more.
-        self.broken: BaseException | None = None
-        self._aborted_at = 0.0
-        self.sender = Sender(caller, caller.transport.waiting(self._check), os.urandom(16).hex())
-        self._initializer = initializer and functools.partial(initializer, *initargs)
-        self.sender.is_executor = not is_for_joblib
-        self.sender.tracker.tracks_script = initializer is not None or not is_for_joblib
-        packed = self.sender.pack_initializer(self._initializer) if self._initializer else None
-        if is_for_joblib:
-            self.sender.pool = _identity(packed) if packed else "joblib"
-        if not is_for_joblib:
-            self.sender.workers = WorkerGroup(caller.transport)
-        self._packing = threading.RLock()
-        # Never complete a future while holding this lock: its callbacks may submit calls.
-        self._lock = threading.Condition()
-        self._waiting: OrderedDict[Future[Any], _Call] = OrderedDict()
-        self._unsent: list[_Call] = []
-        #: The calls whose arguments include jobs that may not have finished. An open job cannot gain dependencies.
-        self._blocked: dict[Future[Any], _Call] = {}
-        self._unblocked_at = 0.0
-        #: The futures of the released calls, each with the name of its function.
-        self._running: dict[Future[Any], str] = {}
-        self._finished_names: deque[str] = deque(maxlen=NAMES_MAX)
-        self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
-        #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
-        self._feeds: list[_Feed] = []
-        self._workdir_jobs: list[PythonCore] = []
-        self._is_sending = self._is_closed = False
-        self._has_sent_all = threading.Event()
-        self._origin = calling_line()
-        self._threads = [
-            threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
-            for work in (self._send_all, self._read_all)
-        ]
+        func: Callable[..., T],
+        args: Iterable[Any] = (),
+        kwds: Mapping[str, Any] | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult[T]:
+        """Start an `apply`. One of the callbacks gets its value or its exception, before the result is ready."""
+        self._check_running()
+        future = self._track(self._executor.submit(func, *args, **(kwds or {})))
+        return self._result_of(future, callback, error_callback)
 
-    def horizon(self) -> float:
-        """Return how many seconds of work keep a worker busy while its next calls are on their way."""
-        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender.transport.link.delay, 1)
+    def map(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int | None = None) -> list[T]:
+        """Return ``func(item)`` for each item. If calls fail, the first exception is raised once all have finished."""
+        return self.map_async(func, iterable, chunksize).get()
 
-    def submit(
-        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], seen: Any = None
-    ) -> Future[Any]:
-        """Copy a call and queue it, without using the network. See `Sender.pack`."""
-        self._check_accepting()
-        future: Future[Any] = Future()
-        try:
-            with self._packing:
-                packed = self.sender.pack(function, args, kwargs, "the call", seen)
-                assert isinstance(packed, Packed)
-                if self._initializer:
-                    packed.jobs |= self.sender.pack_initializer(self._initializer, packed).jobs
-                call = _Call(future, name, packed)
-        except ForgeError as error:
-            future.set_exception(error)
-            return future
-        future.add_done_callback(self._forget)
-        with self._lock:
-            self._check_accepting()
-            if self._threads[0].ident is None:
-                _active.add(self)
-                for thread in self._threads:
-                    thread.start()
-                # This thread is never joined, because a shutdown should not wait for a keepalive.
-                threading.Thread(target=self._keep_alive, name="forge-keepalive", daemon=True).start()
-            if call.unfinished_jobs():
-                self._blocked[future] = call
-                self._lock.notify_all()
-            else:
-                self._waiting[future] = call
-            self._release()
-        return future
+    def map_async(
+        self,
+        func: Callable[..., T],
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult[list[T]]:
+        """Start a `map`, with callbacks as for `apply_async`."""
+        return self.starmap_async(func, zip(iterable), chunksize, callback, error_callback)
 
-    def close(self, cancel: bool = False) -> None:
-        """Accept no more calls, and with `cancel`, drop those that have not started."""
-        with self._lock:
-            self._is_closed = True
-            waiting = [*self._waiting, *self._blocked] if cancel else []
-            self._lock.notify_all()
-        for future in waiting:
-            future.cancel()
+    def starmap(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int | None = None) -> list[T]:
+        """Like `map`, with ``func(*item)``."""
+        return self.starmap_async(func, iterable, chunksize).get()
 
-    def abort(self, error: BaseException) -> None:
-        """Fail all futures, and have the job cancelled."""
-        with self._lock:
-            if self.broken is None:
-                self._aborted_at = time.monotonic()
-                self.broken = error
-            futures = [
-                *self._running,
-                *(future for future in (*self._waiting, *self._blocked) if future.set_running_or_notify_cancel()),
-            ]
-            self._running.clear()
-            self._waiting.clear()
-            self._blocked.clear()
-            self._lock.notify_all()
-        for future in futures:
-            future.set_exception(error)
+    def starmap_async(
+        self,
+        func: Callable[..., T],
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult[list[T]]:
+        """Start a `starmap`, with callbacks as for `apply_async`."""
+        self._check_running()
+        calls = [tuple(args) for args in iterable]
+        if chunksize is None or not calls:
+            chunksize = 1 if self._has_own_inputs else max(1, len(calls) // max(CHUNKS_MIN, 4 * self._processes))
+        with reading(calls):
+            chunks = list(self._submit(func, iter(calls), chunksize))
+        return self._result_of(_concatenated(chunks), callback, error_callback)
+
+    def imap(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int = 1) -> Results[T]:
+        """Like `map`, but return an iterator that yields each value as soon as those before it are there."""
+        return self._imap(func, iterable, chunksize, is_ordered=True)
+
+    def imap_unordered(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int = 1) -> Results[T]:
+        """Like `imap`, in the order in which the calls finish."""
+        return self._imap(func, iterable, chunksize, is_ordered=False)
+
+    def close(self) -> None:
+        """Accept no more calls."""
+        self._is_closed = True
+        if not any(map(threading.Thread.is_alive, self._feeders)):
+            self._executor.shutdown(wait=False)
+
+    def terminate(self) -> None:
+        """Close the pool, and stop the calls that have not finished."""
+        self._is_closed = self._is_terminated = True
+        if all(future.done() for future in self._unfinished.copy()):
+            self._executor.shutdown()
+        else:
+            self._executor.terminate_workers()
 
     def join(self) -> None:
-        """Wait for the end of a pool that has been closed or aborted. Ctrl-C aborts it."""
-        if self._threads[0].ident is None or threading.current_thread() in self._threads:
-            return
-        try:
-            with self._lock:
-                while not self._lock.wait_for(self._has_ended, REFRESH_SECONDS):
-                    pass  # On Windows, Ctrl-C does not interrupt a wait.
-        except KeyboardInterrupt:
-            self.abort(BrokenProcessPool("the executor was interrupted"))
-            raise
-        finally:
-            for thread in self._threads:
-                thread.join(self._aborted_at + FINISH_SECONDS - time.monotonic() if self.broken else None)
+        """Wait until the calls of a closed pool have finished, and its workers have exited."""
+        if not self._is_closed:
+            raise ValueError("Pool is still running")
+        while self._feeders and not self._is_terminated:
+            self._feeders.pop().join()
+        self._executor.shutdown()
 
-    def _check(self) -> None:
-        if self.broken:
-            raise BrokenProcessPool(f"the executor cannot be used any more: {self.broken}") from self.broken
+    def __enter__(self) -> Pool:
+        self._check_running()
+        return self
 
-    def _check_accepting(self) -> None:
-        self._check()
-        if self._is_closed or _is_exiting:
-            raise RuntimeError(f"cannot schedule new futures after {'interpreter ' * _is_exiting}shutdown")
+    def __exit__(self, *_: object) -> None:
+        self.terminate()
 
-    def _has_ended(self) -> bool:
-        return self.broken is not None or (self._is_closed and not (self._waiting or self._blocked or self._running))
+    def _check_running(self) -> None:
+        if self._is_closed:
+            raise ValueError("Pool not running")
 
-    def _forget(self, future: Future[Any]) -> None:
-        with self._lock:
-            if self._waiting.pop(future, None) or self._blocked.pop(future, None):
-                # Without this call, `wait` and `as_completed` do not count a cancelled future as done.
-                future.set_running_or_notify_cancel()
-                self._lock.notify_all()
+    def _track(self, future: Future[T]) -> Future[T]:
+        self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        return future
 
-    def _release(self) -> None:
-        oldest = time.monotonic() - self.horizon()
-        while self._finish_times and self._finish_times[0] < oldest:
-            self._finish_times.popleft()
-        ahead = RELEASED_AHEAD_MAX if self._is_for_joblib else len(self._finish_times)
-        window = max(self.size + EXTRA_CALLS, ahead)
-        while self._waiting and len(self._running) < window:
-            future, call = next(iter(self._waiting.items()))
-            if not (len(self._running) < self.size or call.name in self._finished_names or self._is_for_joblib):
-                return
-            del self._waiting[future]
-            if future.set_running_or_notify_cancel():
-                self._running[future] = call.name
-                self._unsent.append(call)
-            self._lock.notify_all()
+    def _submit(self, func: Callable[..., T], calls: Iterator[Any], chunksize: int) -> Iterator[Future[list[T]]]:
+        if chunksize < 1:
+            raise ValueError(f"Chunksize must be 1+, not {chunksize}")
+        return map(self._track, submit_chunks(self._executor, func, calls, chunksize))
 
-    def _complete(self, outcomes: list[tuple[Future[Any], Outcome]]) -> None:
-        with self._lock:
-            outcomes[:] = [each for each in reversed(outcomes) if each[0] in self._running]
-            self._finished_names.extend(self._running.pop(future) for future, _ in outcomes)
-            self._finish_times.extend([time.monotonic()] * len(outcomes))
-            self._release()
-            self._lock.notify_all()
-        while outcomes:
-            _settle(*outcomes.pop())
+    def _imap(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int, is_ordered: bool) -> Results[T]:
+        self._check_running()
+        chunks = self._submit(func, zip(iterable), chunksize)
+        results = Results[T](is_ordered)
+        window = self._processes + AHEAD_MAX
+        if isinstance(iterable, Sized) and not may_run_code(iterable) and len(iterable) <= window * chunksize:
+            with reading(iterable):
+                results.feed(chunks)
+        else:
+            # The items may be endless, or wait for earlier values.
+            feeder = threading.Thread(target=results.feed, args=(_throttled(chunks, window),), daemon=True)
+            feeder.start()
+            self._feeders = [*filter(threading.Thread.is_alive, self._feeders), feeder]
+        return results
 
-    def _run(self, work: Callable[[], None]) -> None:
-        warning_origin.set(self._origin)
-        try:
-            work()
-        except BaseException as error:
-            self.abort(error)
+    def _result_of(self, source: Future[T], callback: Callback, error_callback: Callback) -> AsyncResult[T]:
+        """Return a result that has the outcome of `source` once the matching callback has run."""
+        result: Future[T] = Future()
 
-    def _send_all(self) -> None:
-        try:
-            for job in _options.as_list(self.caller.options.get("after", ())):
-                self._look_up(getattr(job, "id", job)).wait(progress=False)
-            while self._send_next():
-                pass
-            for job in self._workdir_jobs:
-                try:
-                    job.save_changes()
-                except (ForgeError, OSError, BrokenProcessPool) as error:
-                    warn(f"the files of job {job.id} were not saved: {error}")
-        except BaseException as error:
-            self.abort(error)
-        finally:
-            self._has_sent_all.set()
-            action = "cancel" if self.broken else "close"
-            deadline = time.monotonic() + FINISH_SECONDS
-            for feed in reversed(self._feeds):
-                with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
-                    self.caller.transport.request("POST", f"{feed.job.path}/{action}", body={})
-            if not self._is_for_joblib:
-                self.sender.workers.retire()
-            _active.discard(self)
-
-    def _keep_alive(self) -> None:
-        while not self._has_sent_all.wait(KEEPALIVE_SECONDS):
-            if not self._feeds:
-                continue
-            # If the job has been closed or deleted, the next addition finds that out.
-            with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(time.monotonic() + KEEPALIVE_SECONDS):
-                self.caller.transport.request("POST", f"{self._feeds[-1].job.path}/keepalive")
-
-    def _send_next(self) -> bool:
-        self._unblock()
-        with self._lock:
-            if not (self._has_ended() or self._unsent):
-                self._lock.wait(HORIZON_SECONDS if self._blocked else None)
-            if self._has_ended():
-                return False
-            alike = itertools.groupby(
-                self._unsent[:RELEASED_AHEAD_MAX], lambda call: (call.packed.epoch, call.packed.jobs)
-            )
-            calls = list(next(alike, (None, ()))[1])
-            del self._unsent[: len(calls)]
-        if not calls:
-            return True
-        try:
-            self._is_sending = True
-            self._send(calls)
-        except (ForgeError, OSError) as error:
-            self._complete([(call.future, Outcome(0, error, True)) for call in calls])
-        finally:
-            with self._lock:
-                self._is_sending = False
-                self._lock.notify_all()
-        return True
-
-    def _look_up(self, job: str) -> Job[Any]:
-        return Job(self.sender.transport, self.sender.transport.json("GET", f"/v1/jobs/{job}"))
-
-    def _find(self, job: str) -> JobCore | None:
-        """Return a job, unless it has been deleted."""
-        try:
-            return core_of(self._look_up(job))
-        except NotFoundError:
-            return None
-
-    def _unblock(self) -> None:
-        if not self._blocked or time.monotonic() < self._unblocked_at + HORIZON_SECONDS:
-            return
-        with self._lock:
-            blocked = list(self._blocked.values())
-            gone = set()
-        for job in {job for call in blocked for job in call.unfinished_jobs()}:
+        def finish(done: Future[T]) -> None:
             try:
-                job.status = core_of(self._look_up(job.id)).status
-            except NotFoundError:
-                gone.add(job)  # The hub will reject the call.
-        with self._lock:
-            for call in blocked:
-                if gone.issuperset(call.unfinished_jobs()) and call.future in self._blocked:
-                    self._waiting[call.future] = self._blocked.pop(call.future)
-            self._release()
-        self._unblocked_at = time.monotonic()
+                outcome: Any = done.result()
+            except BaseException as error:
+                notify, settle, outcome = error_callback, result.set_exception, error
+            else:
+                notify, settle = callback, result.set_result  # type: ignore[assignment]
+            try:
+                if notify and not self._is_terminated:
+                    notify(outcome)
+            finally:
+                settle(outcome)
 
-    def _send(self, calls: list[_Call]) -> None:
-        name = calls[0].name
-        items = [call.packed for call in calls]
-        tasks = self._add(self._feeds[-1].job, name, items) if self._feeds else None
-        if tasks is None:
-            tasks = self._start(name, items)
-        with self._lock:
-            self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
-
-    def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:
-        """Add calls to a job, and return their numbers. Return None if it has been closed or deleted."""
-        try:
-            return self.sender.add(job, name, items)
-        except (ConflictError, NotFoundError):
-            found = self._find(job.id)
-            if found is None:
-                return None
-            if _was_stopped(found.status, self.caller.options.get("max_failures")):
-                self.abort(found.error())
-                raise
-            if found.status.get("open"):
-                raise
-            return None
-
-    def _start(self, name: str, items: list[Packed]) -> range:
-        """Start a job with these calls, and return their numbers."""
-        options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
-        options["idle_timeout"] = self.caller.options.get("idle_timeout", IDLE_SECONDS)
-        if self._feeds:
-            # Retention may have deleted the previous job's files, and the jobs that it has waited for.
-            self.sender.forget_uploads()
-            for option in ("after", "after_any"):
-                jobs = _options.as_list(self.caller.options.get(option, ()))
-                options[option] = [job for job in jobs if self._find(getattr(job, "id", job))]
-        job = python_core_of(self.sender.start(name, items, BATCH_SIZE, **options))
-        if job.workdir:
-            self._workdir_jobs.append(job)
-        with self._lock:
-            self._feeds = [*self._awaited_feeds(), _Feed(job)]
-        return range(len(items))
-
-    def _awaited_feeds(self) -> list[_Feed]:
-        return [feed for feed in self._feeds if feed.futures]
-
-    def _wait_for_sent_calls(self) -> list[_Feed]:
-        """Wait until some jobs have unfinished calls, and return those jobs, or none if the pool has ended."""
-        with self._lock:
-            self._lock.wait_for(lambda: self._has_ended() or self._awaited_feeds())
-            return [] if self._has_ended() else self._awaited_feeds()
-
-    def _read_all(self) -> None:
-        try:
-            self._read_until_end()
-        finally:
-            for feed in self._feeds:
-                feed.watch.live.show([])
-
-    def _read_until_end(self) -> None:
-        while feeds := self._wait_for_sent_calls():
-            wait = REFRESH_SECONDS if len(feeds) == 1 else SHARED_POLL_SECONDS
-            for feed in feeds:
-                self._complete(self._pair_with_futures(feed, self._read(feed, wait)))
-            if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
-                with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
-                    self.size = concurrency(self.caller)
-                self._sized_at = time.monotonic()
-
-    def _read(self, feed: _Feed, wait: float) -> list[Outcome]:
-        """Return a job's next outcomes. If it has been deleted, only its own calls fail."""
-        if feed.reader.has_ended:
-            raise feed.reader.job_error or BrokenProcessPool(f"job {feed.job.id} has ended")
-        try:
-            outcomes = feed.reader.read(feed.watch, wait)
-            if outcomes:
-                feed.watch.live.make_way()
-            return outcomes
-        except NotFoundError:
-            if self._find(feed.job.id):
-                raise
-        error = NotFoundError(f"job {feed.job.id} was deleted before the call's value was read", "not_found")
-        with self._lock:
-            return [Outcome(task, error, True) for task in feed.futures]
-
-    def _pair_with_futures(self, feed: _Feed, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
-        for _, error, has_failed in outcomes:
-            if has_failed and getattr(error, "forge_is_fatal", False):
-                logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
-                raise error
-        with self._lock:
-            # A value can overtake the response that says which call it belongs to.
-            self._lock.wait_for(lambda: not self._is_sending or all(each.item in feed.futures for each in outcomes))
-            return [(feed.futures.pop(each.item), each) for each in outcomes if each.item in feed.futures]
+        source.add_done_callback(finish)
+        return AsyncResult(result)
 
 
-def _identity(initializer: Packed) -> str:
-    """Return a key that is equal for two initializers only if their code, arguments and variables are."""
-    return initializer.digest + (initializer.snapshot.packed.digest if initializer.snapshot else "")
+def _throttled(futures: Iterator[Future[T]], unfinished_max: int) -> Iterator[Future[T]]:
+    """Yield futures, but wait while too many of them are unfinished."""
+    room = threading.Semaphore(unfinished_max)
+    for future in futures:
+        future.add_done_callback(lambda _: room.release())
+        yield future
+        room.acquire()
 
 
-def _was_stopped(status: dict[str, Any], max_failures: int | None) -> bool:
-    """Return whether a job was cancelled or hit a limit. A closed job also fails just because a call has raised."""
-    if status["state"] == "failed" and status["error"]["code"] == "tasks_failed":
-        return max_failures is not None and status["progress"]["failed"] >= max_failures
-    return status["state"] in ("failed", "cancelled")
+def _concatenated(chunks: list[Future[list[T]]]) -> Future[list[T]]:
+    """Return a future that has the values of all chunks, or the first exception, once all have finished."""
+    whole: Future[list[T]] = Future()
+    # Each chunk takes a ticket, as does this function in case there is none. The last ticket is 0.
+    tickets = list(range(len(chunks) + 1))
 
+    def count_down(_: object) -> None:
+        if tickets.pop() == 0:
+            try:
+                whole.set_result([value for chunk in chunks for value in chunk.result()])
+            except BaseException as error:
+                whole.set_exception(error)
+            chunks.clear()
 
-def _settle(future: Future[Any], outcome: Outcome) -> None:
-    (future.set_exception if outcome.has_failed else future.set_result)(outcome.value)
+    for chunk in chunks:
+        chunk.add_done_callback(count_down)
+    count_down(None)
+    return whole

@@ -7,10 +7,12 @@ import json
 import linecache
 import pickle
 import re
+import sys
 from collections.abc import Mapping
 from importlib.resources import files
 from typing import Any
 
+from ..display._screen import plain
 from ..errors import CallError, WorkerError, hints
 from ..jobs import _lacks
 from ..jobs._tasks import withheld_hints
@@ -20,21 +22,25 @@ from ._core import PythonCore, error_origins
 
 _WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
-#: Libraries often wrap this error in one of their own, so it may be anywhere in a traceback.
 _MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", re.MULTILINE)
+_LIBRARY_FRAME = r'  File "(?:[^"\n]*/(?:lib/python3[.\d]*t?|site-packages)/|<frozen ).*\n(?:    .*\n)*'
+#: Frames within libraries, up to the last one, which has raised the exception or called the user's code.
+_LIBRARY_FRAMES = re.compile(rf"^(?:{_LIBRARY_FRAME}){{2,}}(?={_LIBRARY_FRAME})", re.MULTILINE)
 #: The hub's remedies by cause of failure. They are bundled because a call's record, unlike a task, includes none.
 _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
 #: Hints for code that works in the caller's process but not on a worker, keyed by a pattern of the exception.
 _EXCEPTION_FIXES = {
+    "^NameError": 'a call gets only the globals that its code names; send others with `hub.options(send="NAME")`',
+    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
+}
+_SANDBOX_FIXES = {
     "^FileNotFoundError": 'send files with `hub.options(inputs=...)`, or your folder with `workdir="."`',
     "Permission denied|Too many levels of symbolic links": (
         "a file that was not sent, such as a large or Git-ignored one, cannot be opened; "
         'send it with `hub.options(inputs=...)`, or your whole folder with `workdir="."`'
     ),
     "CalledProcessError: ": 'a program cannot open files that were not sent; see `inputs=...` and `workdir="."`',
-    "^NameError": 'a call gets only the globals that its code names; send others with `hub.options(send="NAME")`',
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
-    "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }
 
 
@@ -48,30 +54,49 @@ class PlainUnpickler(pickle.Unpickler):
 def raised(
     job: PythonCore, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
 ) -> BaseException:
+    """Return what a call has raised, with a `CallError` as its cause, or else just that `CallError`."""
     traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
-    error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback}".rstrip())
+    shortened = _LIBRARY_FRAMES.sub(_count_frames, traceback)
+    error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{shortened}".rstrip())
     error.type_name = type_name
     error.message = message
     error.traceback = traceback
-    error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
-    error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
-    if not job.is_in_place:
-        error.fixes[:0] = _lacks.of_task(f"{type_name}: {message}", job.status)
-    if "verification" in job.status:
-        # A job that release 0.2 has verified has such pickles, each of which is only one machine's word.
+    error.fixes += _fixes_for(job, f"{type_name}: {message}\n{traceback}")
+    # A job that release 0.2 has verified has such pickles, each of which is only one machine's word.
+    if pickled is None or "verification" in job.status:
         return error
     with contextlib.suppress(Exception):
+        original = _returned.load(job, pickled)
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
-        passed_on = BaseException if job.is_pool else Exception
-        if pickled is not None and isinstance(original := _returned.load(job, pickled), passed_on):
-            # A frozen dataclass refuses plain assignment.
-            BaseException.__setattr__(original, "__cause__", error)
-            notes = [*vars(original).get("__notes__", ()), _next_steps(job.id, item)]
-            if isinstance(original, NameError):
-                notes.insert(-1, _EXCEPTION_FIXES["^NameError"])
-            BaseException.__setattr__(original, "__notes__", notes)
-            return original
+        if isinstance(original, BaseException if job.is_pool else Exception):
+            return _chained(original, error)
     return error
+
+
+def _fixes_for(job: PythonCore, traceback: str) -> list[str]:
+    """Return the hints for all exceptions in a traceback, since libraries often wrap the one that matters."""
+    exceptions = "\n".join(line for line in traceback.splitlines() if not line.startswith(" "))
+    fixes = [fix for pattern, fix in _EXCEPTION_FIXES.items() if re.search(pattern, exceptions, re.MULTILINE)]
+    fixes += map(_environment.fix_for_missing, _MISSING_MODULE.findall(exceptions)[-1:])
+    if not job.is_in_place:
+        fixes += [fix for pattern, fix in _SANDBOX_FIXES.items() if re.search(pattern, exceptions, re.MULTILINE)]
+        fixes += _lacks.of_task(exceptions, job.status)
+    return fixes
+
+
+def _chained(original: BaseException, cause: CallError) -> BaseException:
+    """Give a call's own exception its cause, and the hints as notes, which Python prints last since 3.11."""
+    notes = [*vars(original).get("__notes__", ()), *(plain(f"hint: {fix}") for fix in cause.fixes)]
+    # A frozen dataclass refuses plain assignment.
+    BaseException.__setattr__(original, "__cause__", cause)
+    BaseException.__setattr__(original, "__notes__", notes)
+    vars(cause)["_has_passed_on_hints"] = sys.version_info >= (3, 11)
+    return original
+
+
+def _count_frames(frames: re.Match[str]) -> str:
+    count = sum(line.startswith("  File") for line in frames[0].splitlines())
+    return f"  [{count} frames in libraries]\n"
 
 
 def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
@@ -87,14 +112,15 @@ def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
 
 
 def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-    fixes = hints(row or _REMEDIES.get(cause, {}))
+    """Return the error that says `what` happened to a call. Its most specific hints come last."""
+    fixes = [_next_steps(job.id, item)]
     if not (job.is_single or job.is_pool) and job.known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
     subject = "the call" if job.is_single else f"call {item}"
     kind = WorkerError if cause in _WORKER_CAUSES else CallError
     error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
     error.item = item
-    error.fixes.append(_next_steps(job.id, item))
+    error.fixes += hints(row or _REMEDIES.get(cause, {}))
     error_origins[error] = job
     return error
 

@@ -177,32 +177,54 @@ class Pickler(RecordingPickler):
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
-        kind = type(obj)
-        if kind is types.FunctionType and obj.__module__ in (_remote.__name__, _replica.__name__):
+        """Return the first reduction that applies to an object."""
+        if type(obj) is types.FunctionType and obj.__module__ in (_remote.__name__, _replica.__name__):
             return NotImplemented
+        reduced = self._reduce_reference(obj) or (self._reduce and self._reduce(obj)) or self._reduce_data(obj)
+        return reduced or self._reduce_code(obj)
+
+    def _reduce_reference(self, obj: Any) -> Any:
+        """Reduce an object that stands for something which the worker looks up. Return None for any other."""
+        kind = type(obj)
         if kind is Ref:
-            self.imported |= obj._imported  # noqa: SLF001
-            self._packed.refs |= obj._packed.refs | {obj._packed.digest: obj._packed}  # noqa: SLF001
-            self._packed.jobs |= obj._packed.jobs  # noqa: SLF001
-            self.uses.update(obj._uses)  # noqa: SLF001
-            return _remote.shared, (obj._packed.digest,)  # noqa: SLF001
+            return self._reduce_ref(obj)
+        if issubclass(kind, Job):
+            return self._reduce_job(obj)
         if kind is object and (sentinel := _code.name_in_script(obj)):
             return _replica.sentinel, (sentinel,)
         if kind is _WarningCategory:
             return _remote.warning_category, (obj.name,)
-        if issubclass(kind, Job):
-            if obj.kind != "python":
-                raise UnpicklableError(
-                    f"a `{obj.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
-                )
-            job = python_core_of(obj)
-            job.check_trust()
-            self.imported |= job.imported
-            self.uses.classes |= dict.fromkeys(sorted(job.classes, key=lambda each: each.__qualname__))
-            self._packed.jobs[job.id] = job
-            return _remote.result_of, (job.id, job.is_single)
-        if self._reduce and (reduced := self._reduce(obj)):
-            return reduced
+        if kind is _ProjectPath:
+            return _remote.located, (obj.path,)
+        if id(obj) in _PORTABLE_NAMES:
+            return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
+        return None
+
+    def _reduce_ref(self, ref: Ref[Any]) -> Any:
+        """Refer to a shared value. Whatever its pickle needs, this one needs too."""
+        shared = ref._packed  # noqa: SLF001
+        self.imported |= ref._imported  # noqa: SLF001
+        self.uses.update(ref._uses)  # noqa: SLF001
+        self._packed.refs |= shared.refs | {shared.digest: shared}
+        self._packed.jobs |= shared.jobs
+        return _remote.shared, (shared.digest,)
+
+    def _reduce_job(self, handle: Job[Any]) -> Any:
+        """Refer to a job's result, which needs that job's modules and classes."""
+        if handle.kind != "python":
+            raise UnpicklableError(
+                f"a `{handle.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
+            )
+        job = python_core_of(handle)
+        job.check_trust()
+        self.imported |= job.imported
+        self.uses.classes |= dict.fromkeys(sorted(job.classes, key=lambda each: each.__qualname__))
+        self._packed.jobs[job.id] = job
+        return _remote.result_of, (job.id, job.is_single)
+
+    def _reduce_data(self, obj: Any) -> Any:
+        """Reduce a path, an array or a random generator for which a plain copy would be wrong, or return None."""
+        kind = type(obj)
         if reduced := _memmaps.protect(obj):
             return reduced
         if kind in (pathlib.PosixPath, pathlib.WindowsPath):
@@ -210,30 +232,24 @@ class Pickler(RecordingPickler):
             return pathlib.Path, (_ProjectPath.of(str(path)) or path.as_posix(),)
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable:
             rebuild, arguments, *_ = reduced = obj.__reduce_ex__(5)
-            return (
-                (_remote.writable_array, (rebuild, *arguments))
-                if type(arguments[0]) is pickle.PickleBuffer
-                else reduced
-            )
+            keeps_read_only_buffer = type(arguments[0]) is pickle.PickleBuffer
+            return (_remote.writable_array, (rebuild, *arguments)) if keeps_read_only_buffer else reduced
         if generator := _generators.global_name(obj):
             self.imported.add(kind.__module__)
             return pkgutil.resolve_name, (generator,)
         self._has_generator |= _generators.is_generator(obj)
-        if id(obj) in _PORTABLE_NAMES:
-            return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
+        return None
+
+    def _reduce_code(self, obj: Any) -> Any:
+        """Reduce functions, classes and their parts, and leave everything else to cloudpickle."""
+        kind = type(obj)
         if kind is NewType and obj.__module__ == _code.SCRIPT:
             return NewType, (obj.__name__, obj.__supertype__)
         if kind is functools.cached_property:
-            # Rebuild a `cached_property` from its function: before Python 3.12, it holds an unpicklable lock.
+            # Before Python 3.12, it holds an unpicklable lock.
             return kind, (obj.func,), {"attrname": obj.attrname}
         if kind is types.CodeType:
-            # cloudpickle replaces the file name, without which a remote traceback says little.
-            rebuild, fields = self.dispatch_table[types.CodeType](obj)
-            # Relocate the source path, because libraries such as Hydra look for files next to the source file.
-            name = _ProjectPath.of(obj.co_filename) or obj.co_filename
-            return rebuild, tuple(name if field in ("<dynamic-code>", obj.co_filename) else field for field in fields)
-        if kind is _ProjectPath:
-            return _remote.located, (obj.path,)
+            return self._reduce_with_file_name(obj)
         if issubclass(kind, type):
             sent_classes.add(obj)
             if _code.is_tracked_class(obj):
@@ -245,6 +261,12 @@ class Pickler(RecordingPickler):
             if kind is _code.CachedFunction and not _code.is_global(obj):
                 return self.reduce_copy(obj)
         return super().reducer_override(obj)
+
+    def _reduce_with_file_name(self, code: types.CodeType) -> Any:
+        """Keep the file name that cloudpickle drops. Tracebacks need it, and Hydra looks for files next to it."""
+        rebuild, fields = self.dispatch_table[types.CodeType](code)
+        name = _ProjectPath.of(code.co_filename) or code.co_filename
+        return rebuild, tuple(name if field in ("<dynamic-code>", code.co_filename) else field for field in fields)
 
     def reduce_own(self, obj: Any) -> Any:
         """Reduce one of the user's functions or classes: to its name if a worker can import it, or else to a copy."""
@@ -280,11 +302,15 @@ class Pickler(RecordingPickler):
         return _replica.make_function, (function.__code__, module), (attributes, slots), *rest
 
     def _note(self, function: types.FunctionType, module: str | None) -> None:
+        """Record what a function needs, if its globals are the worker's variables of `module` or else its own."""
         self.record_imports(function)
+        self.uses.imports_dynamically |= _code.imports_dynamically(function.__code__)
         if module == _code.SCRIPT:
             read, assigned = _code.globals_in(function.__code__)
             self.uses.globals |= dict.fromkeys(sorted(read | assigned))
             self.uses.assigned |= assigned
+            if definition := _code.definition_of(function):
+                self.uses.definitions[definition] = None
             if function.__globals__.get("__package__"):
                 # Relative imports need it.
                 self.uses.globals["__package__"] = None

@@ -63,7 +63,9 @@ _kept: dict[Hashable, Any] = {}
 _used: deque[set[Hashable]] = deque(maxlen=2)
 #: The file of each mapped buffer, least recently used first.
 _mapped: dict[tuple[str, int, int], str] = {}
+#: What the client has told this worker about its folders and settings. It is the same for all of its jobs.
 _context: dict[str, Any] = {}
+#: The job that is running. The functions that pickles call have no other way to reach it.
 _current: Function
 _is_initialized = False
 
@@ -142,6 +144,7 @@ def call_each(function: Callable[..., Any], chunk: Iterable[tuple[Any, ...]]) ->
 
 
 def _keep(key: Hashable, load: Callable[[], Any]) -> Any:
+    """Return a cached value or `load` it, and note that the current call uses it."""
     _used[-1].add(key)
     if key not in _kept:
         _make_room()
@@ -194,20 +197,25 @@ def _map(part: Part) -> bytearray | mmap.mmap:
     if part not in _mapped and (mapping := _map_shared(part)):
         return mapping
     _used[-1].add(part)
-    try:
-        if (path := _mapped.pop(part, None)) is None:
-            while len(_mapped) >= MAPPED_MAX or part[2] + sum(size for *_, size in _mapped) > room:
-                if (oldest := next(iter(_mapped))) in _used[-1]:
-                    return _read(part)
-                os.unlink(_mapped.pop(oldest))
-            descriptor, path = tempfile.mkstemp(dir=_current.job.scratch, prefix=".forge-")
-            with open(descriptor, "wb") as copy:
-                _copy(part, copy)
-        with open(path, "rb") as file:
-            _mapped[part] = path
-            return mmap.mmap(file.fileno(), part[2], access=mmap.ACCESS_COPY)
-    except OSError:
-        return _read(part)
+    with contextlib.suppress(OSError):
+        if path := _mapped.pop(part, None) or _write_buffer(part, room):
+            with open(path, "rb") as file:
+                _mapped[part] = path
+                return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    return _read(part)
+
+
+def _write_buffer(part: tuple[str, int, int], room: int) -> str | None:
+    """Write a buffer to a file, in place of older ones, and return its path. Return None if this call needs those."""
+    while len(_mapped) >= MAPPED_MAX or sum(size for *_, size in (part, *_mapped)) > room:
+        oldest = next(iter(_mapped))
+        if oldest in _used[-1]:
+            return None
+        os.unlink(_mapped.pop(oldest))
+    descriptor, path = tempfile.mkstemp(dir=_current.job.scratch, prefix=".forge-")
+    with open(descriptor, "wb") as file:
+        _copy(part, file)
+    return path
 
 
 class Loader(pickle.Unpickler):
@@ -261,6 +269,7 @@ class PoolPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
+    """Return a process pool's error. If it `is_fatal`, the client fails all calls of the executor."""
     from concurrent.futures.process import BrokenProcessPool
 
     error = BrokenProcessPool(f"{what}: {type(cause).__name__}: {cause}")
@@ -269,27 +278,14 @@ def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
 
 
 def _adopt_context(work: str) -> None:
-    """Take on what a process pool's worker would inherit. `_host` describes it."""
+    """Read `_context` from the job's files, and set this worker's paths, folder and settings by it."""
     with open(f"{work}/.forge/context.json", "rb") as file:
         _context.update(json.load(file), work=work)
-    _context["mounted"] = {}
-    for folder in _context.get("folders", ()):
-        with contextlib.suppress(OSError):
-            if os.path.samefile(folder["path"], f"{work}/{folder['input']}"):
-                _context["mounted"].setdefault(folder["input"], folder["path"])
+    _context["mounted"] = _mounted_folders(_context.get("folders", []), work)
     _context["folder"] = _path_of(_context.get("place", "."))
     _context.setdefault("cwd", _context["folder"])
     if "environ" in _context:
-        import multiprocessing
-
-        multiprocessing.current_process().authkey = bytes.fromhex(_context["authkey"]) or os.urandom(32)
-        sys.path[2:2] = _context["path"]
-        sys.argv = _context["argv"]
-        for name, value in _context["environ"].items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
+        _adopt_process(_context)
     else:
         # An input may be a module.
         sys.path.append(_context["folder"])
@@ -300,6 +296,30 @@ def _adopt_context(work: str) -> None:
     os.chdir(_context["cwd"])
     if "settings" in _context:
         _adopt_settings(_context["settings"])
+
+
+def _adopt_process(client: dict[str, Any]) -> None:
+    """Take on what a forked worker would inherit from the client, which `_host` describes."""
+    import multiprocessing
+
+    multiprocessing.current_process().authkey = bytes.fromhex(client["authkey"]) or os.urandom(32)
+    sys.path[2:2] = client["path"]
+    sys.argv = client["argv"]
+    for name, value in client["environ"].items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+
+
+def _mounted_folders(folders: list[dict[str, str]], work: str) -> dict[str, str]:
+    """Return the client's paths that this sandbox has, by the folder of the job to which each leads."""
+    mounted: dict[str, str] = {}
+    for folder in folders:
+        with contextlib.suppress(OSError):
+            if os.path.samefile(folder["path"], f"{work}/{folder['input']}"):
+                mounted.setdefault(folder["input"], folder["path"])
+    return mounted
 
 
 def _adopt_settings(settings: dict[str, Any]) -> None:
@@ -367,14 +387,28 @@ class Function:
     def __call__(self, item: Any) -> Any:
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
+        function, args, kwargs = self._prepare(item)
+        files = [] if type(item) is tuple else item.pop()
+        if not files and not _context["outputs"]:
+            return function(*args, **kwargs)
+        with contextlib.ExitStack() as cleanup:
+            while files:
+                self._stage(cleanup, *files.pop())
+            value = function(*args, **kwargs)
+        _report_open_outputs(_context["folder"])
+        return value
+
+    def _prepare(self, item: Any) -> Any:
+        """Get this worker ready for a call, and return its function, arguments and keywords."""
+        is_first_of_job = not _used
         _used.append(set())
         # An earlier call may have changed the working directory.
         os.chdir(_context["cwd"])
+        if is_first_of_job:
+            # What earlier jobs have left must not take the memory that this one has reserved.
+            _make_room(self.settings["shared"])
         try:
-            if len(_used) == 1:
-                # What earlier jobs have left must not take the memory that this one has reserved.
-                _make_room(self.settings["shared"])
-            function, args, kwargs = self._load(item)
+            call = self._load(item)
         except BaseException as error:
             if self.settings["is_pool"] and not hasattr(error, "forge_is_fatal"):
                 raise _broken("the worker could not unpickle the call", error, is_fatal=False) from error
@@ -383,16 +417,7 @@ class Function:
         if joblib := sys.modules.get("joblib.parallel"):
             # A call has no API key, so a nested loop runs on its own CPUs.
             joblib.BACKENDS["forge"] = joblib.ThreadingBackend
-        files = [] if type(item) is tuple else item.pop()
-        if not files and not _context["outputs"]:
-            value = function(*args, **kwargs)
-        else:
-            with contextlib.ExitStack() as cleanup:
-                while files:
-                    self._stage(cleanup, *files.pop())
-                value = function(*args, **kwargs)
-            _report_open_outputs(_context["folder"])
-        return value
+        return call
 
     def warn_once(self, message: str) -> None:
         """Print a warning, unless this worker has already done so for this job."""
@@ -411,6 +436,7 @@ class Function:
         """Install the variables of a call, and return its function, arguments and keywords."""
         if self.settings["initializer"] and not _is_initialized:
             self._initialize()
+        # The `Call` of the function that all items of a map share, if this is one.
         head = self.settings["head"]
         envelope, snapshot = head if type(item) is tuple else item.pop(0)
         if snapshot != _replica.current.digest:
@@ -422,7 +448,10 @@ class Function:
         function = head and loader.load_from(head[0], _map)
         if function is not None and self.settings["is_head_a_name"]:
             self._named = function
-        return (function, item, {}) if type(item) is tuple else loader.load_from(envelope, _map)[1:]
+        if type(item) is tuple:
+            return function, item, {}
+        _likely_shared, *call = loader.load_from(envelope, _map)
+        return call
 
     def _install(self, snapshot: str | None, is_initializer: bool = False) -> None:
         def load(key: str) -> tuple[Any, int]:

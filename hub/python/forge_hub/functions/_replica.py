@@ -1,7 +1,7 @@
 """A worker's copy of the client's variables. It travels with each job, as the module `forge_replica`.
 
-It installs the snapshots of `state._tracker`, in any order. It compares a variable's version with the one that it
-installed last, and never looks at the value, so what calls have done stays until the client changes that variable.
+It installs the snapshots of `state._tracker`, in any order. What calls have done to the script's variables stays until
+a snapshot shows that the client has changed something. Then all of them are installed afresh, except the initializer's.
 It may import only the standard library and cloudpickle.
 """
 
@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypedDict
 
 import cloudpickle.cloudpickle as cloudpickle
 
@@ -41,11 +41,34 @@ DELETED = "deleted"
 MEMBER_SUFFIX = " (attributes)"
 _SCRIPT: OwnerKey = ("__main__", "")
 CLASSES_MAX = 1024
+#: How many variables and definitions a `_History` remembers.
+HISTORY_MAX = 65_536
 EVICTED_BYTES_MIN = 1 << 20
 #: How deep `plain_hash` looks into containers.
 PLAIN_DEPTH_MAX = 3
 #: Matches absolute paths, which are expected to differ between machines.
 _ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w|\s)")
+
+
+class Snapshot(TypedDict):
+    """The variables of one call."""
+
+    #: The user's modules to import, and those whose changes are all among the `versions`.
+    modules: list[str]
+    examined: list[str]
+    #: The version that has `sys.argv`, and the hashes of the modules' variables after their import.
+    imports: str | None
+    #: The classes that no import provides. All of their variables are among the `versions`.
+    classes: list[OwnerKey]
+    #: The name of each of the script's functions, with a token for the run of the cell that has defined it.
+    definitions: list[tuple[str, str]]
+    #: With None, a variable cannot be pickled.
+    versions: dict[Key, str | None]
+    #: Where each variable is in the list that its version holds.
+    positions: dict[Key, int]
+
+
+_EMPTY = Snapshot(modules=[], examined=[], imports=None, classes=[], definitions=[], versions={}, positions={})
 
 
 class ABSENT:
@@ -60,12 +83,25 @@ def read_variable(owner: Any, name: str) -> Any:
 
 
 def label(key: Key) -> str:
-    return ".".join(filter(None, (*key[0], key[1])))
+    """Return a variable's dotted name."""
+    (module, path), name = key
+    return ".".join(filter(None, (module, path, name)))
+
+
+def module_of(key: Key) -> str:
+    (module, _), _ = key
+    return module
+
+
+def _is_global(key: Key) -> bool:
+    """Return whether a variable is a global of the script."""
+    owner, _ = key
+    return owner == _SCRIPT
 
 
 def is_imported(key: Key) -> bool:
     """Return whether a variable belongs to a module that workers import, or to one of its classes."""
-    return key[0][0] not in ("", "__main__")
+    return module_of(key) not in ("", "__main__")
 
 
 def plain_hash(value: Any, depth: int = 0) -> str:
@@ -104,6 +140,43 @@ class _Value:
         self.size = 0
 
 
+class _History:
+    """Notices that a snapshot contradicts an earlier one, even if calls of other functions have come between them."""
+
+    def __init__(self) -> None:
+        self._versions: dict[object, object] = {}
+        self._definitions: set[tuple[str, str]] = set()
+
+    def has_changed(self, snapshot: Snapshot) -> bool:
+        """Return whether a variable has another version than before, or a function has been defined again."""
+        names = {name for name, _ in self._definitions}
+        is_redefined = any(name in names for name, _ in set(snapshot["definitions"]) - self._definitions)
+        differs = any(self._versions.get(key, version) != version for key, version in _comparable(snapshot).items())
+        return is_redefined or differs or len(self._versions) + len(self._definitions) > HISTORY_MAX
+
+    def restart(self) -> None:
+        """Forget the versions. The definitions stay, so that two lambdas can take turns without further restarts."""
+        self._versions.clear()
+        if len(self._definitions) > HISTORY_MAX // 2:
+            self._definitions.clear()
+
+    def add(self, snapshot: Snapshot) -> None:
+        self._versions |= _comparable(snapshot)
+        self._definitions.update(snapshot["definitions"])
+
+
+def _comparable(snapshot: Snapshot) -> dict[object, object]:
+    """Return the version of each global, and all versions of each module and class, so that a new variable counts."""
+    found: dict[object, Any] = {owner: {} for owner in (*snapshot["examined"], *snapshot["classes"])}
+    for key, version in snapshot["versions"].items():
+        owner, _ = key
+        if version and _is_global(key):
+            found[key] = version
+        elif version:
+            found.setdefault(module_of(key) or owner, {})[key] = version
+    return found
+
+
 class Replica:
     """The variables that have been installed in this process."""
 
@@ -111,15 +184,20 @@ class Replica:
         #: The digest of the snapshot that is installed, and the classes that it defines.
         self.digest: str | None = None
         self.classes: set[type] = set()
+        self._history = _History()
+        #: The version of each installed variable, and the pickle that its object came from.
         self._installed: dict[Key, tuple[str, _Value | None]] = {}
         #: What each variable held before its first snapshot.
         self._originals: dict[Key, Any] = {}
         #: The script's globals that only earlier calls have named. They may be stale, so the current call lacks them.
         self._hidden: dict[Key, Any] = {}
-        #: The initializer's variables, which are never hidden, because the objects that it has made may need them.
+        #: The initializer's variables, which are neither hidden nor reset, because it does not run again.
         self._permanent: set[Key] = set()
+        self._permanent_classes: set[OwnerKey] = set()
         self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
         self._owners: dict[OwnerKey, Any] = {}
+        #: The attributes that the definition of each of the script's classes has.
+        self._defined: dict[OwnerKey, set[str]] = {}
         self._load: Load
 
     def install(self, digest: str | None, load: Load, is_initializer: bool = False) -> None:
@@ -127,31 +205,59 @@ class Replica:
         self.digest = None
         self.classes = set()
         self._load = load
-        snapshot = load(digest)[0] if digest else {"modules": [], "classes": [], "versions": {}}
-        versions = snapshot["versions"]
+        snapshot: Snapshot = load(digest)[0] if digest else _EMPTY
         if is_initializer:
-            self._permanent = set(versions)
+            self._permanent = set(snapshot["versions"])
+            self._permanent_classes = set(snapshot["classes"])
         while self._hidden:
             self._assign(*self._hidden.popitem())
+        if self._history.has_changed(snapshot):
+            self._reset_script()
+            self._history.restart()
+        self._history.add(snapshot)
         self._import(snapshot)
         self.classes = {self.owner(key) for key in snapshot["classes"]}
-        for key in list(self._installed):
-            # A snapshot has all changes to modules, and all variables of its classes.
-            if key not in versions and (is_imported(key) or key[0] in snapshot["classes"]):
-                self._uninstall(key)
-        for key, version in versions.items():
-            if is_imported(key) and key[0][0] not in sys.modules:
-                continue
-            if not version:
-                self._original(key)
-            elif key not in self._installed or self._installed[key][0] != version:
-                self._install(key, version, snapshot["positions"].get(key, 0))
-        for key in self._installed.keys() - versions.keys() - self._permanent:
-            if key[0] == _SCRIPT and self._is_clients(key):
-                self._hidden[key] = self._read(key)
-                self._assign(key, self._originals[key])
+        self._undo_absent(snapshot)
+        self._install_changed(snapshot)
+        self._hide_unnamed(snapshot)
         self._limit_classes()
         self.digest = digest
+
+    def _reset_script(self) -> None:
+        """Discard what calls have done to the variables of the script and of its classes, except the initializer's."""
+        for key in self._originals.keys() - self._permanent:
+            if _is_global(key):
+                self._uninstall(key)
+            elif not is_imported(key):
+                # Instances may still use the attribute, so it stays until a snapshot replaces it.
+                self._installed[key] = ("", None)
+        for owner in self._defined.keys() - self._permanent_classes:
+            for name in vars(self.owner(owner)).keys() - self._defined[owner]:
+                if (owner, name) not in self._originals:  # A call has created it.
+                    self._assign((owner, name), ABSENT)
+
+    def _undo_absent(self, snapshot: Snapshot) -> None:
+        """Restore the variables of modules and classes that an earlier snapshot has changed, and this one does not."""
+        for key in self._installed.keys() - snapshot["versions"].keys():
+            owner, _ = key
+            if module_of(key) in snapshot["examined"] or owner in snapshot["classes"]:
+                self._uninstall(key)
+
+    def _install_changed(self, snapshot: Snapshot) -> None:
+        for key, version in snapshot["versions"].items():
+            if is_imported(key) and module_of(key) not in sys.modules:
+                continue  # Its import has failed.
+            self._original(key)
+            installed_version, _ = self._installed.get(key, (None, None))
+            if version and version != installed_version:
+                self._install(key, version, snapshot["positions"].get(key, 0))
+
+    def _hide_unnamed(self, snapshot: Snapshot) -> None:
+        """Move the globals that only earlier snapshots had out of the script, since they may be stale."""
+        for key in self._installed.keys() - snapshot["versions"].keys() - self._permanent:
+            if _is_global(key) and self._is_clients(key):
+                self._hidden[key] = self._read(key)
+                self._assign(key, self._originals[key])
 
     def _is_clients(self, key: Key) -> bool:
         """Return whether a variable still has the object that was installed, and not one that a call assigned."""
@@ -160,43 +266,47 @@ class Replica:
         return value is not None and any(obj is each for each in value.objects)
 
     def _install(self, key: Key, version: str, position: int) -> None:
-        is_first = key not in self._installed
-        original = self._original(key)
-        value = None
+        """Give a variable the object at `position` in the pickle of a version, or delete it."""
+        (_, class_path), _ = key
         if version == DELETED:
-            # An initializer may have created a variable of the script in a way that the client cannot see.
-            if not (is_first and key[0] == _SCRIPT):
+            # An initializer may have created a global in a way that the client cannot see.
+            if key in self._installed or not _is_global(key):
                 self._assign(key, ABSENT)
-        else:
-            # Drop the previous value before loading the new one, so that the two need not fit into memory together.
-            self._installed[key] = ("", None)
-            if not key[0][1]:
-                self._assign(key, original)
-            value = self._value(version)
-            self._assign(key, value.objects[position])
+            self._installed[key] = (version, None)
+            return
+        # Drop the previous value before loading the new one, so that the two need not fit into memory together.
+        self._installed[key] = ("", None)
+        if not class_path:
+            self._assign(key, self._originals[key])
+        value = self._value(version)
+        self._assign(key, value.objects[position])
         self._installed[key] = (version, value)
 
     def _uninstall(self, key: Key) -> None:
+        """Give a variable the value that it had before any snapshot."""
         self.digest = None
-        del self._installed[key]
+        self._installed.pop(key, None)
         self._hidden.pop(key, None)
         self._assign(key, self._originals[key])
 
     def _read(self, key: Key) -> Any:
-        return read_variable(self.owner(key[0]), key[1])
+        owner, name = key
+        return read_variable(self.owner(owner), name)
 
     def _assign(self, key: Key, obj: Any) -> None:
+        owner, name = key
         if obj is self._read(key):
             return
         if obj is ABSENT:
-            delattr(self.owner(key[0]), key[1])
-        elif key[1].endswith(MEMBER_SUFFIX):
-            member = self.owner(key[0])[key[1].removesuffix(MEMBER_SUFFIX)]
+            delattr(self.owner(owner), name)
+        elif name.endswith(MEMBER_SUFFIX):
+            member = self.owner(owner)[name.removesuffix(MEMBER_SUFFIX)]
             object.__setattr__(member, "__dict__", obj)
         else:
-            setattr(self.owner(key[0]), key[1], obj)
+            setattr(self.owner(owner), name, obj)
 
     def _original(self, key: Key) -> Any:
+        """Return what a variable held before any snapshot. The first call for it records that."""
         return self._originals.setdefault(key, self._read(key))
 
     def _value(self, version: str) -> _Value:
@@ -219,6 +329,7 @@ class Replica:
             module, path = key
             if not module:
                 self._owners[key] = self._value(path).objects[0]
+                self._defined[key] = set(vars(self._owners[key]))
             elif not path:
                 self._owners[key] = importlib.import_module(module)
             else:
@@ -226,35 +337,40 @@ class Replica:
                 self._owners[key] = self._original(((module, outer), name))
         return self._owners[key]
 
-    def _import(self, snapshot: dict[str, Any]) -> None:
-        """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
-        hashes = {}
-        if snapshot.get("imports"):
-            sys.argv, hashes = self._load(snapshot["imports"])[0]
-        missing = [name for name in snapshot["modules"] if name not in sys.modules]
-        if not missing:
+    def _import(self, snapshot: Snapshot) -> None:
+        """Import the missing modules with the client's `sys.argv`, and warn of variables that come out differently."""
+        if not snapshot["imports"]:
             return
+        (sys.argv, hashes), _ = self._load(snapshot["imports"])
+        missing = [name for name in snapshot["modules"] if name not in sys.modules]
+        if missing:
+            self._import_afresh(missing)
+        imported = set(filter(sys.modules.__contains__, missing))
+        for key, expected in hashes.items():
+            if module_of(key) in imported and key not in snapshot["versions"]:
+                self._check_import(key, expected)
+
+    def _import_afresh(self, names: list[str]) -> None:
+        """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
         with contextlib.ExitStack() as restore:
             for key in filter(is_imported, self._installed):
                 restore.callback(self._assign, key, self._read(key))
                 self._assign(key, self._originals[key])
             # A module is listed after those that it imports, and a cycle has to be entered where the client entered it.
-            for name in reversed(missing):
+            for name in reversed(names):
                 # A call that needs the module imports it again, and then gets the error.
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
-        for key, expected in hashes.items():
-            if key[0][0] in missing and key[0][0] in sys.modules and key not in snapshot["versions"]:
-                self._check_import(key, expected)
 
     def _check_import(self, key: Key, expected: str) -> None:
         if plain_hash(self._read(key)) != expected:
-            target = key[0][0] if key[0][1] else label(key)
-            fix = f'to send yours, use `hub.options(send="{target}")`'
+            (module, class_path), _ = key
+            fix = f'to send yours, use `hub.options(send="{module if class_path else label(key)}")`'
             print(f"ForgeWarning: a worker's import gave `{label(key)}` a different value; {fix}", file=sys.stderr)
 
     def _limit_classes(self) -> None:
-        unused = [kind for key, kind in self._owners.items() if not key[0] and kind not in self.classes]
+        """Forget the oldest of the script's classes that the current snapshot does not use."""
+        unused = [kind for (module, _), kind in self._owners.items() if not module and kind not in self.classes]
         for kind in unused[:-CLASSES_MAX]:
             self.forget_class(kind)
 
@@ -262,6 +378,7 @@ class Replica:
         """Have the next snapshot that needs a class install all of its attributes again."""
         for owner in [key for key, each in self._owners.items() if each is kind]:
             del self._owners[owner]
+            self._defined.pop(owner, None)
             for table in (self._installed, self._originals):
                 for key in [key for key in table if key[0] == owner]:
                     del table[key]
@@ -315,7 +432,8 @@ def make_single_dispatch(registry: dict[type, Any]) -> Any:
 
 def make_class(make: Callable[..., type], *arguments: Any) -> type:
     """Return the class that one of cloudpickle's functions makes, unless this process has it already."""
-    kind: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
+    *_, tracking_id, _extra = arguments
+    kind: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
     if kind is None:
         with _without_class_hooks():
             kind = make(*arguments)
@@ -325,6 +443,7 @@ def make_class(make: Callable[..., type], *arguments: Any) -> type:
 
 
 def fill_class(kind: type, state: Any) -> None:
+    """Set the attributes of a class that `make_class` has just made. An earlier one keeps its own."""
     if kind in _empty:
         _empty.remove(kind)
         cloudpickle._class_setstate(kind, state[:2])

@@ -21,6 +21,9 @@ from .state._variables import private_hash
 #: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
 Item = tuple[Any, ...] | Packed | None
 
+#: The blob and the offset of each uploaded piece, by its digest.
+Places = dict[str, tuple[str, int]]
+
 #: The file that says what a worker inherits, and which pool it belongs to.
 CONTEXT_PATH = ".forge/context.json"
 #: The modules of this package that run on workers, by their paths there.
@@ -49,86 +52,49 @@ class Shipper:
         self._salt = private_hash(f"salt {transport.context.key}").encode()
         #: The salted copies of the private pickles of the latest calls, by version.
         self._private: dict[str, _Salted] = {}
-        #: The names of the arguments in the items that are tuples.
-        self.parameter_names: Sequence[str] = ()
-        #: The blob and the offset of each piece, by digest.
-        self._places: dict[str, tuple[str, int]] = {}
+        self._places: Places = {}
 
     def forget(self) -> None:
         """Assume that the hub has nothing."""
         self._places.clear()
 
-    def calls(self, named: Mapping[str, Packed | None], items: Sequence[Item], **settings: Any) -> dict[str, Any]:
-        """Return `function`, `items`, `objects` and `argument_jobs`. `named` has the pickles common to all items."""
+    def calls(
+        self, named: Mapping[str, Packed | None], items: Sequence[Item], parameter_names: Sequence[str], **settings: Any
+    ) -> dict[str, Any]:
+        """Upload calls, and return their fields of a spec. `named` has the pickles common to all items."""
         own = [item for item in items if isinstance(item, Packed)]
         common = list(filter(None, named.values()))
-        snapshots = {each.snapshot.packed.digest: each.snapshot for each in (*common, *own) if each.snapshot}
-        state = {version: value for each in snapshots.values() for version, value in each.values.items()}
-        state |= {digest: each.packed for digest, each in snapshots.items()}
-        private = {version for each in snapshots.values() for version in each.private}
-        self._private = {each: self._private.get(each) or _salted(state[each], self._salt) for each in sorted(private)}
-        state |= {version: each.packed for version, each in self._private.items()}
+        state = self._state_of([*common, *own])
         common += state.values()
         refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
         may_recur = self._is_open or len(items) == 1
         shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
         places = self._place(_pieces([*common, *refs.values()]) + shared)
 
-        def locate(parts: list[Part], inline: type) -> list[_remote.Part]:
-            return [_locate(part, places, inline) if isinstance(part, Span) else part for part in parts]
-
-        def envelope(packed: Packed, inline: type = bytes) -> _remote.Envelope:
-            return locate(packed.stream, bytes), locate(packed.buffers, inline)
-
-        def call(packed: Packed, inline: type = bytes) -> _remote.Call:
-            return envelope(packed, inline), packed.snapshot.packed.digest if packed.snapshot else None
-
-        arguments = {
-            **settings,
-            **{name: packed and call(packed) for name, packed in named.items()},
-            "state": {key: envelope(each) for key, each in state.items()},
-            "shared": {key: envelope(each) for key, each in refs.items()},
-        }
-        # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
-        function = b"cforge_remote\nFunction\n(Pjob\n" + pickle.dumps(arguments, 3)[:-1] + b"tR."
-        pickles = File()
-        index = array.array("Q", [len(items), 0])
-        for kind, run in itertools.groupby(items, type):
-            if kind is not Packed:
-                _write_scalars(run, self.parameter_names, pickles, index)
-                continue
-            for item in cast(Iterator[Packed], run):
-                files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
-                # An item is loaded for just one call, whose arrays can thus use its buffers.
-                pickle.dump([call(item, bytearray), files], pickles, 5)
-                pickles.write(item.caption)
-                index.append(len(pickles))
+        settings |= {name: packed and _call(packed, places) for name, packed in named.items()}
+        settings["state"] = {key: _envelope(each, places) for key, each in state.items()}
+        settings["shared"] = {key: _envelope(each, places) for key, each in refs.items()}
         return {
-            "function": self._source([function], "function"),
-            "items": self._source([index.tobytes(), pickles], "items"),
+            "function": self._source([_pickle_function(settings)], "function"),
+            "items": self._source(_pickle_items(items, parameter_names, places), "items"),
             "objects": sorted({blob for blob, _ in places.values()}),
             "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
         }
 
-    def _place(self, pieces: Iterable[Piece]) -> dict[str, tuple[str, int]]:
+    def _state_of(self, pickles: Sequence[Packed]) -> dict[str, Packed]:
+        """Return the snapshots of some pickles and the versions in them, by name. Private versions are salted."""
+        snapshots = {each.snapshot.packed.digest: each.snapshot for each in pickles if each.snapshot}
+        state = {version: value for each in snapshots.values() for version, value in each.values.items()}
+        state |= {digest: each.packed for digest, each in snapshots.items()}
+        private = {version for each in snapshots.values() for version in each.private}
+        self._private = {each: self._private.get(each) or _salted(state[each], self._salt) for each in sorted(private)}
+        return state | {version: each.packed for version, each in self._private.items()}
+
+    def _place(self, pieces: Iterable[Piece]) -> Places:
         """Upload the private pickles and these pieces, and return the blob and the offset of each."""
         private = {each.piece.digest: each.piece for each in self._private.values()}
         distinct = {piece.digest: piece for piece in pieces} | private
-        places = {}
-        blobs = set[str]()
-        alone = []
-        packed = []
-        for piece in sorted(distinct.values(), key=len, reverse=True):
-            known = self._places.get(piece.digest)
-            if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
-                places[piece.digest] = known
-            elif len(piece) >= OWN_BLOB_BYTES_MIN and len(blobs) < OBJECTS_MAX:
-                places[piece.digest] = (piece.digest, 0)
-                alone.append(piece)
-            else:
-                packed.append(piece)
-                continue
-            blobs.add(places[piece.digest][0])
+        places, alone, packed = self._sort(distinct.values())
 
         def upload(piece: Piece) -> None:
             _blobs.upload(self._transport, [piece], "argument", piece.digest, is_private=piece.digest in private)
@@ -141,7 +107,29 @@ class Shipper:
         self._places |= places
         return places
 
-    def _pack(self, pieces: Sequence[Piece], is_private: bool) -> dict[str, tuple[str, int]]:
+    def _sort(self, pieces: Iterable[Piece]) -> tuple[Places, list[Piece], list[Piece]]:
+        """Return the places that are settled, the pieces to upload as blobs of their own, and those to pack together.
+
+        A spec can name only `OBJECTS_MAX` blobs, so the largest pieces come first.
+        """
+        places = {}
+        blobs = set[str]()
+        alone = []
+        packed = []
+        for piece in sorted(pieces, key=len, reverse=True):
+            known = self._places.get(piece.digest)
+            if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
+                places[piece.digest] = known
+            elif len(piece) >= OWN_BLOB_BYTES_MIN and len(blobs) < OBJECTS_MAX:
+                places[piece.digest] = (piece.digest, 0)
+                alone.append(piece)
+            else:
+                packed.append(piece)
+                continue
+            blobs.add(places[piece.digest][0])
+        return places, alone, packed
+
+    def _pack(self, pieces: Sequence[Piece], is_private: bool) -> Places:
         """Upload pieces as one blob, and return their places in it."""
         if not pieces:
             return {}
@@ -150,6 +138,7 @@ class Shipper:
         return {piece.digest: (blob, offset) for piece, offset in zip(pieces, offsets, strict=False)}
 
     def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
+        """Return how a spec refers to some bytes: inline if they are few, or else by the digest of their upload."""
         if sum(map(len, parts)) <= INLINE_BYTES_MAX:
             return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
         if (digest := _blobs.digest_of(*parts)) not in self._places:
@@ -226,7 +215,47 @@ def _pieces(packs: Iterable[Packed]) -> list[Piece]:
     ]
 
 
-def _locate(span: Span, places: Mapping[str, tuple[str, int]], inline: type) -> _remote.Part:
-    if place := places.get(span.piece.digest):
-        return place[0], place[1] + span.start, span.end - span.start
-    return inline(span.piece[span.start : span.end])  # type: ignore[no-any-return]
+def _pickle_function(settings: dict[str, Any]) -> bytes:
+    """Return a pickle of ``forge_remote.Function(job, settings)``, by hand, since only workers have that module."""
+    # Protocol 3 has no frames, so without its final STOP, a pickle can be embedded in another.
+    arguments = pickle.MARK + pickle.PERSID + b"job\n" + pickle.dumps(settings, 3)[:-1] + pickle.TUPLE
+    return pickle.GLOBAL + b"forge_remote\nFunction\n" + arguments + pickle.REDUCE + pickle.STOP
+
+
+def _pickle_items(items: Sequence[Item], parameter_names: Sequence[str], places: Places) -> list[_blobs.Contents]:
+    """Return an index with the number of items and the offsets between them, followed by their pickles."""
+    pickles = File()
+    index = array.array("Q", [len(items), 0])
+    for kind, run in itertools.groupby(items, type):
+        if kind is not Packed:
+            _write_scalars(run, parameter_names, pickles, index)
+            continue
+        for item in cast(Iterator[Packed], run):
+            files = [(path, mode, _locate(parts, places)) for path, mode, parts in item.files]
+            # An item is loaded for just one call, whose arrays can thus use its buffers.
+            pickle.dump([_call(item, places, bytearray), files], pickles, 5)
+            pickles.write(item.caption)
+            index.append(len(pickles))
+    return [index.tobytes(), pickles]
+
+
+def _call(packed: Packed, places: Places, buffer_type: type = bytes) -> _remote.Call:
+    return _envelope(packed, places, buffer_type), packed.snapshot.packed.digest if packed.snapshot else None
+
+
+def _envelope(packed: Packed, places: Places, buffer_type: type = bytes) -> _remote.Envelope:
+    return _locate(packed.stream, places), _locate(packed.buffers, places, buffer_type)
+
+
+def _locate(parts: list[Part], places: Places, inline_type: type = bytes) -> list[_remote.Part]:
+    """Replace each span by its place in a blob or, if its piece was not uploaded, by its bytes."""
+    located: list[_remote.Part] = []
+    for part in parts:
+        if not isinstance(part, Span):
+            located.append(part)
+        elif part.piece.digest in places:
+            blob, offset = places[part.piece.digest]
+            located.append((blob, offset + part.start, part.end - part.start))
+        else:
+            located.append(inline_type(part.piece[part.start : part.end]))
+    return located

@@ -162,6 +162,7 @@ class PythonJob(TaskJob[T]):
 
         if job := _retry.retry(self, function, options):
             return cast("Self", job)
+        # This process lacks the calls' code, so they are repeated as they were submitted.
         return super().retry(**options)
 
     def status(self) -> dict[str, Any]:
@@ -276,12 +277,7 @@ class Reader:
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         page, headers = job.transport.retrying(lambda node: self._download(node, wait))
         outcomes = self._read_frames(page, headers.get("Forge-Value-Digest"))
-        for item, value, has_failed in outcomes:
-            if has_failed and item not in self._seen:
-                kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
-                self._first_failure = self._first_failure or kind
-                self._failed_count += 1
-            self._seen.add(item)
+        self._count(outcomes)
         if job.destination:
             job.destination.save(job.transport, job.path, [item for item, _, has_failed in outcomes if not has_failed])
         if not (token := headers.get("Forge-Next-Page-Token")):
@@ -292,6 +288,19 @@ class Reader:
             kept |= {outcome.item: outcome for outcome in outcomes}
         self._page_token = token
         self.has_ended = not token
+        self._show_progress(watch)
+        return outcomes
+
+    def _count(self, outcomes: list[Outcome]) -> None:
+        for item, value, has_failed in outcomes:
+            if has_failed and item not in self._seen:
+                kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
+                self._first_failure = self._first_failure or kind
+                self._failed_count += 1
+            self._seen.add(item)
+
+    def _show_progress(self, watch: Watch) -> None:
+        job = self._job
         watch.bar.unit = "call"
         progress = job.status["progress"]
         # A verified job's values arrive only at its end.
@@ -299,7 +308,6 @@ class Reader:
         watch.bar.show(done, job.known_count or progress["total"], self._describe())
         if job.output:
             watch.live.show(job.output.live_lines())
-        return outcomes
 
     def _download(self, node: str, wait: float) -> tuple[memoryview, Mapping[str, str]]:
         """Return the next page, which is valid until the next download, and its headers."""
@@ -320,6 +328,7 @@ class Reader:
             return page[:end], response.headers
 
     def _look_at_running(self, watch: Watch) -> None:
+        """From the second page on, refresh the job's status and its running tasks' output now and then."""
         job = self._job
         if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
             job.fetch_status()
@@ -335,6 +344,7 @@ class Reader:
         return "" if self.has_ended else self._note
 
     def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
+        """After the last page, wait for the job's end, and return its error for each call that has no outcome."""
         job = self._job
         count = job.count()
         if len(self._seen) == count > 0 and not self._failed_count and "verification" not in job.status:
@@ -350,6 +360,7 @@ class Reader:
         return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
     def _read_frames(self, page: memoryview, last_digest: str | None) -> list[Outcome]:
+        """Return the outcomes in a page, whose frames each cover a batch of calls, and show what those printed."""
         job = self._job
         outcomes = []
         printed = []
@@ -375,15 +386,20 @@ class Reader:
             if flags & _HAS_PRINTED:
                 printed.append(task)
         if without_value:
-            for row in job.transport.items(f"{job.path}/tasks", _LATEST_FAILURES):
-                if (item := row["task"]) in without_value:
-                    without_value.remove(item)
-                    outcomes.append(Outcome(item, _failures.of_row(job, row), True))
-                if not without_value:
-                    break
+            outcomes += self._look_up_failures(without_value)
         if printed and job.output:
-            job.output.finish(printed, tracebacks)
+            job.output.finish(printed, {task: texts for task, texts in tracebacks.items() if texts})
         return outcomes
+
+    def _look_up_failures(self, items: set[int]) -> list[Outcome]:
+        """Return the errors of calls that have no record, from the job's table of tasks."""
+        outcomes: dict[int, Outcome] = {}
+        for row in self._job.transport.items(f"{self._job.path}/tasks", _LATEST_FAILURES):
+            if row["task"] in items:
+                outcomes[row["task"]] = Outcome(row["task"], _failures.of_row(self._job, row), True)
+            if len(outcomes) == len(items):
+                break
+        return list(outcomes.values())
 
     def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:
         """Return the outcomes of a frame's calls, and collect the tracebacks among them."""

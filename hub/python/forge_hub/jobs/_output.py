@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -124,6 +125,8 @@ class Output:
         self._is_full = False
         self._warned: set[str] = set()
         self._finished: set[int] = set()
+        #: How many failed tasks have ended their stderr with each text.
+        self._failure_counts: Counter[str] = Counter()
 
     def follow(self) -> None:
         """Show the lines that the running tasks have completed since the last time."""
@@ -151,7 +154,7 @@ class Output:
             ]
 
     def finish(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]]) -> None:
-        """Show the rest of the output of tasks that have finished, except for the tracebacks of their exceptions."""
+        """Show the rest of the output of tasks that have finished, except for the `tracebacks` of failed ones."""
         with self._lock:
             tasks = [task for task in tasks if self.rerun is None or task in self.rerun]
             self._running.difference_update(tasks)
@@ -165,8 +168,17 @@ class Output:
                 for traceback in tracebacks.get(stream.task, ()):
                     printed = stream.screen.feed(traceback.encode(errors="backslashreplace"))
                     stream.pending = stream.pending.replace(printed, "", 1)
+                if stream.task in tracebacks and stream.name == "stderr" and stream.pending:
+                    stream.pending = self._unless_repeated(stream.pending)
                 self._show(stream)
                 self._streams.pop(stream.task, None)
+
+    def _unless_repeated(self, stderr: str) -> str:
+        """Return what to show of a failed task: its stderr the first time, a note the second, and then nothing."""
+        self._failure_counts[stderr] += 1
+        if self._failure_counts[stderr] == 2:
+            return "(failed with the same output, which is not shown again)\n"
+        return stderr if self._failure_counts[stderr] == 1 else ""
 
     def finish_latest(self, has_job_ended: bool) -> None:
         """Like `finish`, for a caller that reads no values, and so does not know which tasks have finished."""
@@ -177,7 +189,7 @@ class Output:
                 for name in _STREAMS:
                     rows += self._rows(sort=f"{name}_bytes", order="desc", limit=TASKS_MAX + 1)
         printed = {row["task"] for row in rows if row.get("stdout_bytes") or row.get("stderr_bytes")}
-        self.finish(sorted(printed), {})
+        self.finish(sorted(printed), {row["task"]: () for row in rows if row["state"] == "failed"})
 
     def _rows(self, **query: Any) -> list[dict[str, Any]]:
         return list(self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query)["data"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import csv
 import functools
+import hashlib
 import inspect
 import json
 import math
@@ -70,7 +71,7 @@ class Distribution:
     def __init__(self, path: Path) -> None:
         self._found = metadata.Distribution.at(path)
         self._path = path
-        self._folder = path.name
+        self.folder = path.name
         self.name = _normalize(path.stem.partition("-")[0])
 
     @functools.cached_property
@@ -95,7 +96,7 @@ class Distribution:
     def files(self) -> dict[str, str]:
         """The absolute paths of what it has put into `site-packages`, by relative path. Empty if that is unknown."""
         rows = csv.reader((self._found.read_text("RECORD") or "").splitlines())
-        paths = (row[0] for row in rows if row and not row[0].startswith(("..", "/", self._folder)))
+        paths = (row[0] for row in rows if row and not row[0].startswith(("..", "/", self.folder)))
         located = {path: str(self._found.locate_file(path)) for path in paths if not path.endswith(".pyc")}
         return {path: source for path, source in located.items() if os.path.isfile(source)}
 
@@ -118,7 +119,7 @@ class Distribution:
     def metadata_files(self) -> dict[str, bytes]:
         """What `importlib.metadata` needs in order to find it next to its modules, by relative path."""
         texts = {name: self._found.read_text(name) for name in ("METADATA", "entry_points.txt", "top_level.txt")}
-        return {f"{self._folder}/{name}": text.encode() for name, text in texts.items() if text}
+        return {f"{self.folder}/{name}": text.encode() for name, text in texts.items() if text}
 
     @functools.cached_property
     def pin(self) -> str | None:
@@ -176,6 +177,8 @@ class Installed:
                 if self.by_name.setdefault(found.name, found) is found:
                     for module in found.modules:
                         self.by_module.setdefault(module, []).append(found)
+        # The folders of their metadata have their names and versions.
+        self.digest = hashlib.sha256(ascii([found.folder for found in self.by_name.values()]).encode()).hexdigest()[:32]
 
 
 def installed() -> Installed:

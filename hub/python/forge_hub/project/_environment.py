@@ -214,7 +214,8 @@ class _Search:
         has_packages = not all(text.endswith(EXCLUDED_MARKER) for text in self._packages)
         files = dict(sorted((self._files | minimal().files).items()))
         packages = sorted(self._packages) if has_packages else []
-        return Environment(files, packages, import_path, roots, bool(self._chosen))
+        venv = self._installed.digest if packages and not self._chosen else None
+        return Environment(files, packages, import_path, roots, bool(self._chosen), venv)
 
     def run(self, imported: Iterable[str]) -> None:
         seen = {"", "__main__", "__mp_main__", "cloudpickle"}

@@ -46,6 +46,8 @@ class Environment:
     roots: dict[str, str]
     #: Whether the versions of some packages have yet to be chosen.
     is_unresolved: bool = False
+    #: Identifies what is installed here, if all of the packages are pinned from that.
+    venv: str | None = None
 
     @functools.cached_property
     def _packed(self) -> tuple[dict[str, bytes], list[dict[str, Any]]]:

@@ -30,6 +30,18 @@ EXCEPTIONS = {
     "passes a `multiprocessing.Queue`, which can only be inherited": {
         "ProcessPoolSpawnFailingInitializerTest": "test_failing_initializer_is_logged_and_breaks_its_executor",
     },
+    # CPython's `Pool`, whose `test_traceback` is covered above
+    "reads the private `_pool`, or sets `_state`": {
+        "test_make_pool": "test_pool_has_a_size_and_reports_what_cannot_be_pickled",
+        "test_pool_worker_lifetime": "test_worker_is_replaced_after_its_share_of_calls",
+        "test_resource_warning": "test_executor_that_nobody_waits_for_finishes_its_calls_and_ends_its_workers",
+    },
+    "expects a pickler's own exception, which here is the cause of an `UnpicklableError`": {
+        "test_map_unplicklable": "test_pool_has_a_size_and_reports_what_cannot_be_pickled",
+    },
+    "expects that a lambda cannot be returned": {
+        "test_unpickleable_result": "test_pool_has_a_size_and_reports_what_cannot_be_pickled",
+    },
     # joblib
     "expects a warning that a nested loop cannot run in parallel, which here it can": {
         "test_nested_parallel_warnings[loky-multiprocessing-True]": "test_joblib_loops_can_be_nested",

@@ -15,8 +15,9 @@ def hub():
 
 if "FORGE_JOB" in os.environ:
     pass  # This is one of our workers.
-elif os.environ.get("PEER") == "cpython":
+elif os.environ.get("PEER") in ("cpython", "pool"):
     import concurrent.futures
+    import multiprocessing
 
     # The suite counts as the user's code, and has the process ID in its names for temporary files.
     warnings.filterwarnings("ignore", "a worker's import gave `test.support.os_helper.TESTFN")
@@ -26,6 +27,7 @@ elif os.environ.get("PEER") == "cpython":
             return hub().executor(max_workers, **options)
 
     concurrent.futures.ProcessPoolExecutor = ProcessPoolExecutor
+    multiprocessing.Pool = lambda *args, **options: hub().pool(*args, **options)
 elif os.environ.get("PEER") == "joblib":
     import joblib
 

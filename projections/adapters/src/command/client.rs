@@ -23,6 +23,9 @@ crate::described! {
         folders: Vec<ClientFolder> = with_default(list(Type::Object(ClientFolder::fields()), 0..=FOLDERS_MAX), json!([])),
         /// Where the client saves the outputs. `forge job retry` does the same.
         save: Option<String> = optional(path()),
+        /// Identifies the virtual environment from which all `packages` are pinned. Unverified calls may then run in one
+        /// that an agent has built with more of its packages.
+        venv: Option<String> = optional(path()),
     }
 }
 

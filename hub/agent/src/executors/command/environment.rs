@@ -173,6 +173,7 @@ impl Environment {
             variables
                 .extend(provided.software.as_ref().map_or(&self.variables, |software| &software.variables).clone());
             variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
+            variables.extend(workspace.unlinked_cache.clone().map(|path| ("XDG_CACHE_HOME".into(), path)));
         }
         variables.extend(own_variables.iter().filter(|(name, _)| name != ENVIRONMENT).cloned());
         if workspace.has_image() && reserved.gpu_permille > 0 {

@@ -24,6 +24,7 @@ pub struct Provided {
     pub software: Option<Arc<Installed>>,
     /// The interpreter of a Python worker, or of a command with packages.
     pub interpreter: Option<Arc<Interpreter>>,
+    pub home_cache: Option<Arc<Installed>>,
     volumes: Vec<Volume>,
     has_network: bool,
     pub(super) submitter: Option<Submitter>,
@@ -41,6 +42,7 @@ impl Provided {
     /// Returns whether a sandbox that was set up for an `earlier` task of the same job has the same folders.
     pub fn is_same_as(&self, earlier: &Provided) -> bool {
         self.software.as_ref().map(Arc::as_ptr) == earlier.software.as_ref().map(Arc::as_ptr)
+            && self.home_cache.as_ref().map(Arc::as_ptr) == earlier.home_cache.as_ref().map(Arc::as_ptr)
             && self.python_prefix() == earlier.python_prefix()
             && self.volumes == earlier.volumes
     }
@@ -181,13 +183,19 @@ impl Sandboxes {
                 "this agent cannot run images, because it cannot create namespaces",
             ));
         }
-        Ok(Provided {
+        let mut provided = Provided {
             software: self.environments.of_job(project, options, host)?,
             interpreter: None,
             volumes,
             has_network: options.network,
             submitter,
-        })
+            home_cache: None,
+        };
+        // Otherwise tasks have a real home folder.
+        if options.in_place.is_none() && self.isolation(&provided) != Isolation::Host {
+            provided.home_cache = self.environments.home_cache(super::attempt_of(host)?)?;
+        }
+        Ok(provided)
     }
 
     /// Like [`Sandboxes::provide`], and also builds the virtual environment of a command that has packages.
@@ -200,7 +208,7 @@ impl Sandboxes {
             let project = super::attempt_of(host)?.placement().project;
             let wheels = spec.options.wheels.as_deref().unwrap_or_default();
             provided.interpreter =
-                Some(self.interpreters.get(project, spec.python.as_deref(), Some(packages), wheels, host)?);
+                Some(self.interpreters.get(project, spec.python.as_deref(), Some(packages), wheels, None, host)?);
         }
         Ok(provided)
     }
@@ -224,6 +232,7 @@ impl Sandboxes {
             devices,
             has_network: provided.has_network,
             is_interactive: self.is_interactive,
+            home_cache: provided.home_cache.as_ref().map(|folder| self.environments.grant(folder)),
             links: volumes.clone().map(|volume| (volume.name.clone(), volume.mount.target.clone())).collect(),
             mounts: volumes.map(|volume| volume.mount.clone()).collect(),
             ..Access::default()

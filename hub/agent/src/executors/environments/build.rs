@@ -176,11 +176,11 @@ pub struct Build<'a> {
 
 impl Build<'_> {
     /// Ends the build, and readies its environment for tasks.
-    pub fn finish(self, mut installed: Installed) -> Result<Installed, Stop> {
+    pub fn finish(self, installed: Installed) -> Result<Installed, Stop> {
         let Build { builder, workspace, .. } = self;
         drop(workspace);
-        installed.bytes = tree_bytes(installed.prefix());
-        if installed.bytes >= builder.bytes_max {
+        installed.measure();
+        if installed.bytes() >= builder.bytes_max {
             return Err(failed(&builder.too_large()));
         }
         builder.make_executable(&installed)?;

@@ -14,7 +14,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -33,13 +33,16 @@ pub struct Installed {
     folder: PathBuf,
     /// A lock on the folder, which keeps systemd-tmpfiles from cleaning it.
     _lock: Option<File>,
-    pub bytes: u64,
+    bytes: AtomicU64,
+    /// Whether tasks have had this home cache since it was measured.
+    pub(super) may_have_grown: AtomicBool,
     /// Whether the environment is a container image, which its tasks see as their root directory.
     pub is_image: bool,
     /// An image's `ENV`, or what activating a conda environment sets.
     pub variables: BTreeMap<String, String>,
     pub built_at: SystemTime,
     is_saved: AtomicBool,
+    is_discarded: AtomicBool,
     condition: Mutex<Condition>,
 }
 
@@ -78,11 +81,13 @@ impl Installed {
             prefix: folder.join(PREFIX),
             _lock: File::open(&folder).ok().filter(|folder| folder.try_lock_shared().is_ok()),
             folder,
-            bytes: 0,
+            bytes: AtomicU64::new(0),
+            may_have_grown: AtomicBool::new(true),
             is_image: false,
             variables: BTreeMap::new(),
             built_at: SystemTime::now(),
             is_saved: AtomicBool::new(false),
+            is_discarded: AtomicBool::new(false),
             condition: Mutex::new(Condition::IntactUntil(Instant::now())),
         }
     }
@@ -95,7 +100,7 @@ impl Installed {
         if record.origin != installed.origin(isolation) {
             return None;
         }
-        installed.bytes = record.bytes;
+        installed.bytes = AtomicU64::new(record.bytes);
         installed.is_image = record.is_image;
         installed.variables = record.variables;
         installed.built_at = record.built_at;
@@ -106,7 +111,8 @@ impl Installed {
 
     /// Makes a complete environment outlast this process.
     pub(super) fn save(&self, key: Key, isolation: Isolation) -> io::Result<()> {
-        let Installed { bytes, is_image, built_at, .. } = *self;
+        let Installed { is_image, built_at, .. } = *self;
+        let bytes = self.bytes();
         let variables = self.variables.clone();
         let record = Record { origin: self.origin(isolation), key, bytes, is_image, variables, built_at };
         fs::write(self.folder.join(RECORD), encode(&record))?;
@@ -116,8 +122,14 @@ impl Installed {
 
     /// Has the environment deleted once its last task has ended.
     pub(super) fn discard(&self) {
+        self.is_discarded.store(true, Ordering::Relaxed);
         self.is_saved.store(false, Ordering::Relaxed);
         let _ = fs::remove_file(self.folder.join(RECORD));
+    }
+
+    /// Returns whether new tasks no longer get it.
+    pub fn is_discarded(&self) -> bool {
+        self.is_discarded.load(Ordering::Relaxed)
     }
 
     fn origin(&self, isolation: Isolation) -> Origin {
@@ -131,6 +143,15 @@ impl Installed {
 
     pub(super) fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    /// Returns the disk space that was last measured.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn measure(&self) {
+        self.bytes.store(super::tree_bytes(&self.prefix), Ordering::Relaxed);
     }
 
     pub(super) fn has_expired(&self) -> bool {

@@ -5,6 +5,7 @@
 
 mod build;
 mod conda;
+mod home_cache;
 mod image;
 mod installed;
 pub(super) mod manifest;
@@ -19,7 +20,7 @@ use crate::machine::{Finding, shortage};
 use crate::runner::{Isolation, Sandbox};
 use forge_adapters::command::TaskOptions;
 use forge_adapters::command::software::{ARCHITECTURE, Format};
-use forge_event::{Digest, FailureCode, ProjectId};
+use forge_event::{Digest, EventIndex, FailureCode, KeyId, ProjectId};
 use forge_kernels::host::{Host, Stop};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +28,7 @@ use std::time::{Duration, Instant};
 
 /// How many environments an agent keeps, unless its tasks use more.
 const ENVIRONMENTS_MAX: usize = 16;
+const HOME_CACHES_MAX: usize = 256;
 /// An agent runs one build at a time for this many of its CPUs, within the bounds below.
 const CPUS_PER_BUILD: usize = 4;
 /// Even on a small agent, one slow build does not block the other jobs of its project.
@@ -45,6 +47,8 @@ pub(super) enum Recipe {
         tools: Digest,
         /// Sorted and unique.
         packages: Vec<String>,
+        /// The client's virtual environment, if all packages are pinned from it.
+        venv: Option<String>,
     },
     Image(Vec<Digest>),
     Conda {
@@ -53,6 +57,32 @@ pub(super) enum Recipe {
         /// The agent's `PATH`, which activation copies into the environment's.
         search_path: String,
     },
+    /// Starts empty, and is filled by the tasks of one API key.
+    HomeCache {
+        incarnation: EventIndex,
+        submitter: KeyId,
+    },
+}
+
+impl Recipe {
+    /// Returns whether what was built from this recipe can stand in for the `wanted` one. Any further packages are
+    /// ones that the client has too.
+    fn serves(&self, wanted: &Recipe) -> bool {
+        let (
+            Recipe::Wheels { tools, packages, venv },
+            Recipe::Wheels { tools: wanted_tools, packages: wanted_packages, venv: wanted_venv },
+        ) = (self, wanted)
+        else {
+            return self == wanted;
+        };
+        let is_same_venv = venv.is_some() && venv == wanted_venv;
+        let has_all = wanted_packages.iter().all(|package| packages.contains(package));
+        tools == wanted_tools && has_all && (is_same_venv || packages.len() == wanted_packages.len())
+    }
+
+    fn is_home_cache(&self) -> bool {
+        matches!(self, Recipe::HomeCache { .. })
+    }
 }
 
 /// Identifies an environment. Projects never share one, because a project's packages could have tampered with it.
@@ -82,7 +112,8 @@ impl Cache {
     /// Returns an environment and marks it as the most recently used. Failing that, returns the recent failure of a
     /// build that had at least this much memory.
     fn get(&mut self, key: &Key, memory_bytes: u64) -> Option<Result<Arc<Installed>, Stop>> {
-        if let Some(index) = self.environments.iter().position(|(cached_key, _)| cached_key == key) {
+        let serves = |(project, recipe): &Key| *project == key.0 && recipe.serves(&key.1);
+        if let Some(index) = self.environments.iter().position(|(cached_key, _)| serves(cached_key)) {
             let (key, found) = self.environments.remove(index);
             self.environments.push((key, found.clone()));
             return Some(Ok(found));
@@ -132,17 +163,23 @@ impl Cache {
         let expired =
             self.environments.extract_if(.., |(_, installed)| is_unused(installed) && installed.has_expired());
         let mut evicted = Vec::from_iter(expired.map(|(_, installed)| installed));
-        while (self.environments.len() > ENVIRONMENTS_MAX || self.bytes() > bytes_max)
-            && let Some(index) = self.environments.iter().position(|(_, installed)| is_unused(installed))
-        {
+        while let Some(index) = self.environments.iter().position(|((_, recipe), installed)| {
+            is_unused(installed) && (self.has_too_many(recipe) || self.bytes() > bytes_max)
+        }) {
             let (_, installed) = self.environments.remove(index);
             evicted.push(installed);
         }
         evicted
     }
 
+    /// Returns whether there are too many home caches or too many environments, whichever this recipe is for.
+    fn has_too_many(&self, recipe: &Recipe) -> bool {
+        let alike = self.environments.iter().filter(|((_, other), _)| other.is_home_cache() == recipe.is_home_cache());
+        alike.count() > if recipe.is_home_cache() { HOME_CACHES_MAX } else { ENVIRONMENTS_MAX }
+    }
+
     fn bytes(&self) -> u64 {
-        self.environments.iter().map(|(_, held)| held.bytes).sum()
+        self.environments.iter().map(|(_, held)| held.bytes()).fold(0, u64::saturating_add)
     }
 }
 
@@ -210,6 +247,7 @@ impl Environments {
 
     /// Deletes the unused environments that have expired or do not fit.
     pub(crate) fn prune(&self) {
+        self.measure_home_caches();
         let evicted = self.cache().evict(self.builder.bytes_max);
         // Deleting the files is slow, so it happens here, after the cache's lock has been released.
         for installed in evicted {
@@ -305,7 +343,7 @@ impl Environments {
         let began = Instant::now();
         let built = build(&self.builder, host).and_then(|built| self.builder.save(&key, built)).map(Arc::new);
         if let Ok(built) = &built {
-            tracing::info!(mib = built.bytes >> 20, seconds = began.elapsed().as_secs(), "environment is ready");
+            tracing::info!(mib = built.bytes() >> 20, seconds = began.elapsed().as_secs(), "environment is ready");
         }
         self.cache().insert(key, memory_bytes, &built);
         self.prune();
@@ -320,6 +358,21 @@ impl Environments {
 #[cfg(test)]
 mod tests {
     use super::{Cache, Digest, ProjectId, Recipe};
+
+    #[test]
+    fn larger_environment_serves_only_the_same_virtual_environment() {
+        let recipe = |packages: &str, venv: Option<&str>| Recipe::Wheels {
+            tools: Digest::default(),
+            packages: packages.split(' ').map(String::from).collect(),
+            venv: venv.map(String::from),
+        };
+        let built = recipe("a==1 b==1", Some("mine"));
+        assert!(built.serves(&recipe("a==1", Some("mine"))) && built.serves(&recipe("a==1 b==1", None)));
+        for (packages, venv) in [("a==2", Some("mine")), ("a==1", Some("yours")), ("a==1", None)] {
+            assert!(!built.serves(&recipe(packages, venv)), "{packages} of {venv:?}");
+        }
+        assert!(!recipe("a==1 b==1", None).serves(&recipe("a==1", None)));
+    }
 
     #[test]
     fn builds_are_limited_by_the_size_of_the_agent_but_every_project_gets_one() {

@@ -17,7 +17,7 @@ use crate::attempt::{Contents, Placement};
 use crate::blobs::ShardBlobs;
 use crate::runner::{Isolation, SharedInputs, Worker, parents};
 use batch::Batch;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, TaskValue};
+use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, InputFile, TaskValue};
 use forge_adapters::python::{self, Payload, Spec};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
@@ -25,13 +25,14 @@ use forge_kernels::host::{Host, Stop};
 use forge_protocol::message::WorkerGroup;
 use interpreters::Interpreter;
 use process::Process;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use warm::{Warm, WorkerKey};
 
 /// Maximum number of cached specs. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
+const HASH_SEED: &str = "PYTHONHASHSEED";
 
 /// Runs the Python calls of one agent. An agent whose owner allows commands registers it by itself.
 #[derive(Debug)]
@@ -84,26 +85,19 @@ impl Calls {
                 Some(&spec.python),
                 spec.packages.as_deref(),
                 spec.options.wheels.as_deref().unwrap_or_default(),
+                spec.client.as_ref().and_then(|client| client.venv.clone()).filter(|_| !key.is_verified),
                 capture.host,
             )?,
         };
         provided.interpreter = Some(interpreter.clone());
         let isolation = sandboxes.isolation(&provided);
-        let files = spec.module_files(capture.host.blobs())?;
-        sandboxes.input_space.check(files.iter())?;
+        let files = Files::of(spec, lease, capture.host.blobs())?;
+        sandboxes.input_space.check(files.entries.iter())?;
 
         let mut access = sandboxes.access(None, gpus.devices(), &provided);
         access.maps_blobs = true;
         access.client = spec.client.clone().unwrap_or_default();
-        let prefix = spec.workdir_prefix();
-        // A call can add files to the folders of its outputs and to those of writable entries.
-        let mut written =
-            Vec::from_iter(spec.output_patterns(lease.shard).iter().map(|output| format!("{prefix}{output}")));
-        written.extend(files.iter().filter(|file| file.is_writable).map(|file| file.entry.path.clone()));
-        let mut writable = writable_folders(&files, written.iter().map(String::as_str));
-        writable.extend(parents(&prefix).map(String::from));
-        let is_workdir = spec.workdir.is_some();
-        let inputs = SharedInputs { files: &files, writable_folders: &writable, prefix: &prefix, is_workdir };
+        access.is_extensible = true;
         // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of
         // them.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
@@ -112,13 +106,13 @@ impl Calls {
         if isolation == Isolation::Host && reserved.disk_bytes == 0 {
             limits.disk_bytes = None;
         }
-        let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
-        denials::note_placeholders(&files, &workspace, capture.logs)?;
+        let workspace = sandboxes.workspace(isolation, limits, access, files.inputs(), capture.host)?;
+        denials::note_placeholders(&files.entries, &workspace, capture.logs)?;
 
         let mut variables = attempt_of(capture.host)?.reproducibility_variables();
         variables.extend(spec.env.clone());
         variables.extend(secrets);
-        let program = sandboxes.program(
+        let mut program = sandboxes.program(
             &Process::argv(&interpreter),
             &variables,
             attempt_of(capture.host)?.identity(),
@@ -127,7 +121,45 @@ impl Calls {
             &provided,
             &workspace,
         );
-        Ok(Process::new(Worker::start(workspace, program, capture)?, interpreter))
+        // Like forked workers, all of them give a string the same hash, and so a set the same order.
+        if program.environment.iter().all(|(name, _)| name != HASH_SEED) {
+            program.environment.push((HASH_SEED.into(), "0".into()));
+        }
+        Ok(Process::new(Worker::start(workspace, program, capture)?, interpreter, provided.home_cache))
+    }
+
+    /// Returns a warm process to which the job's new data files have been added. If that fails, a new one has to do.
+    fn extend_warm(&self, key: &WorkerKey, lease: LeaseId, host: &mut dyn Host) -> Option<Process> {
+        let files = Files::of(&key.spec, lease, host.blobs()).ok()?;
+        let mut process = self.warm.take_extensible(key, lease.job, files.inputs())?;
+        process.worker.workspace.add_shared_inputs(files.inputs(), host).ok()?.then_some(process)
+    }
+}
+
+/// The files that all calls of a spec have.
+struct Files {
+    entries: Vec<InputFile>,
+    writable_folders: BTreeSet<String>,
+    prefix: String,
+    is_workdir: bool,
+}
+
+impl Files {
+    fn of(spec: &Spec, lease: LeaseId, blobs: &dyn Blobs) -> Result<Files, Fault> {
+        let entries = spec.module_files(blobs)?;
+        let prefix = spec.workdir_prefix();
+        // A call can add files to the folders of its outputs and to those of writable entries.
+        let mut written =
+            Vec::from_iter(spec.output_patterns(lease.shard).iter().map(|output| format!("{prefix}{output}")));
+        written.extend(entries.iter().filter(|file| file.is_writable).map(|file| file.entry.path.clone()));
+        let mut writable_folders = writable_folders(&entries, written.iter().map(String::as_str));
+        writable_folders.extend(parents(&prefix).map(String::from));
+        Ok(Files { entries, writable_folders, prefix, is_workdir: spec.workdir.is_some() })
+    }
+
+    fn inputs(&self) -> SharedInputs<'_> {
+        let Files { entries, writable_folders, prefix, is_workdir } = self;
+        SharedInputs { files: entries, writable_folders, prefix, is_workdir: *is_workdir }
     }
 }
 
@@ -193,6 +225,7 @@ impl Executor for Calls {
         let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, disk_bytes)?;
 
         let warm = self.warm.take(&key, (lease.job, payload.spec));
+        let warm = warm.or_else(|| self.extend_warm(&key, lease, batch.capture.host));
         if let Some(process) = batch.run(warm, |capture| self.start(&key, lease, secrets.clone(), capture))? {
             self.warm.put(key, process);
         }

@@ -8,6 +8,7 @@
 
 use super::interpreters::Interpreter;
 use super::request::Cutoff;
+use crate::executors::environments::Installed;
 use crate::runner::{Halt, Observer, Worker};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_event::{Digest, JobId};
@@ -56,6 +57,7 @@ pub struct Process {
     /// The running program. Declared first, so that it is dropped before the interpreter's environment is released.
     pub worker: Worker,
     pub interpreter: Arc<Interpreter>,
+    home_cache: Option<Arc<Installed>>,
     /// The job whose function the worker has loaded, with the digest of its spec. `None` before the first batch.
     pub job: Option<(JobId, Digest)>,
     /// The number of calls that the worker has made.
@@ -79,10 +81,11 @@ impl Process {
     }
 
     /// Wraps a Python worker that has not run any call yet.
-    pub fn new(worker: Worker, interpreter: Arc<Interpreter>) -> Process {
+    pub fn new(worker: Worker, interpreter: Arc<Interpreter>, home_cache: Option<Arc<Installed>>) -> Process {
         Process {
             worker,
             interpreter,
+            home_cache,
             job: None,
             calls: 0,
             collected: Vec::new(),
@@ -96,7 +99,8 @@ impl Process {
 
     /// Returns whether an idle process can take another batch.
     pub fn wake(&mut self) -> bool {
-        self.unread.is_empty() && self.worker.wake()
+        let has_lost_cache = self.home_cache.as_deref().is_some_and(Installed::is_discarded);
+        !has_lost_cache && self.unread.is_empty() && self.worker.wake()
     }
 
     /// Returns whether the last scan found that another job's calls have changed the worker's writable copy.

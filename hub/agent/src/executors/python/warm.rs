@@ -8,6 +8,7 @@ use crate::attempt::Placement;
 use crate::executors::gpus::Assigned;
 use crate::executors::idle::Idle;
 use crate::executors::volumes::Volume;
+use crate::runner::SharedInputs;
 use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
 use forge_kernels::host::Stop;
@@ -34,7 +35,7 @@ pub struct WorkerKey {
     pub gpus: Assigned,
     pub volumes: Vec<Volume>,
     pub spec: Arc<Spec>,
-    /// Whether the process has the fixed hash seed of verified tasks.
+    /// Whether the process has the variables and the empty cache of verified tasks.
     pub is_verified: bool,
 }
 
@@ -45,7 +46,7 @@ impl WorkerKey {
             && self.spec.worker_group.as_ref() == Some(&group.name)
     }
 
-    /// Whether a process that was started for one of these can serve the other.
+    /// Whether a process that was started for one of these can serve the other, once it has its files.
     fn matches(&self, other: &WorkerKey) -> bool {
         let owner = |key: &WorkerKey| (key.placement.incarnation, key.placement.project, key.submitter, key.reserved);
         let in_place = |spec: &Spec| spec.options.in_place.clone().map(|it| (it.folder, it.umask, it.python));
@@ -60,8 +61,8 @@ impl WorkerKey {
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
                 == (&b.outputs, &b.optional_outputs, b.calls_per_worker)
-            && (&a.python, &a.packages, a.modules, &a.env, a.options.network, &a.options.secrets)
-                == (&b.python, &b.packages, b.modules, &b.env, b.options.network, &b.options.secrets)
+            && (&a.python, &a.packages, &a.env, a.options.network, &a.options.secrets)
+                == (&b.python, &b.packages, &b.env, b.options.network, &b.options.secrets)
     }
 }
 
@@ -81,15 +82,30 @@ impl Warm {
     /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
     pub fn take(&self, key: &WorkerKey, job: (JobId, Digest)) -> Option<Process> {
         let (id, _) = job;
-        let is_suitable =
-            |(idle_key, process): &(WorkerKey, Process)| idle_key.matches(key) && !process.has_foreign_changes(id);
+        self.take_if(key, id, |_, process| process.job == Some(job))
+            .or_else(|| self.take_if(key, id, |idle_key, _| idle_key.spec.modules == key.spec.modules))
+    }
+
+    /// Like [`Warm::take`], for a process that lacks only some data files among these `inputs`.
+    pub fn take_extensible(&self, key: &WorkerKey, job: JobId, inputs: SharedInputs<'_>) -> Option<Process> {
+        self.take_if(key, job, |_, process| process.worker.workspace.additions_for(inputs).is_some())
+    }
+
+    fn take_if(&self, key: &WorkerKey, id: JobId, fits: impl Fn(&WorkerKey, &Process) -> bool) -> Option<Process> {
+        let is_suitable = |(idle_key, process): &(WorkerKey, Process)| {
+            idle_key.matches(key) && !process.has_foreign_changes(id) && fits(idle_key, process)
+        };
         loop {
-            let loaded = self.0.take(|(idle_key, process)| idle_key.matches(key) && process.job == Some(job));
-            let (_, mut process) = loaded.or_else(|| self.0.take(is_suitable))?;
+            let (_, mut process) = self.0.take(is_suitable)?;
 
             // A thread of an earlier job may have written a file after that job's last call.
             let is_new_job = process.job.is_some_and(|(last, _)| last != id);
-            if is_new_job && (process.worker.workspace.find_changes().is_err() || process.has_foreign_changes(id)) {
+            let workspace = &mut process.worker.workspace;
+            if is_new_job
+                && (!workspace.has_intact_additions()
+                    || workspace.find_changes().is_err()
+                    || process.has_foreign_changes(id))
+            {
                 continue;
             }
 

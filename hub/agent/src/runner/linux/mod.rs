@@ -270,6 +270,7 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     }
     let client_folders = profile.commands.iter().flat_map(|commands| &commands.client.folders);
     writable.extend(client_folders.map(|folder| folder.path.clone()));
+    writable.extend(profile.cache_path());
     for mount in profile.mounts() {
         let path = if has_private_root { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }

@@ -2,7 +2,9 @@
 
 use super::{SHARED_MEMORY, devices};
 use crate::runner::listing::if_reachable;
-use crate::runner::message::{CommandProfile, Context, HOME, MOUNTED_BASE, Mount, NOBODY, Profile, TMP, USER, WORK};
+use crate::runner::message::{
+    CommandProfile, Context, HOME, MOUNTED_BASE, MOUNTED_CACHE, Mount, NOBODY, Profile, TMP, USER, WORK,
+};
 use crate::runner::tree;
 use forge_adapters::command::{ClientFolder, ClientPaths};
 use rustix::fs::{CWD, StatVfsMountFlags, statvfs};
@@ -103,6 +105,9 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
     let base = inside(MOUNTED_BASE);
     bind(HOME, &base.join(HOME)).context("mount the home directory")?;
     bind(TMP, &inside(TMP)).context("mount /tmp")?;
+    if let Some(cache) = &commands.home_cache {
+        bind(&cache.source, &inside(MOUNTED_CACHE)).context("mount ~/.cache")?;
+    }
     for (input, copy) in &commands.inputs {
         let path = base.join(WORK).join(input);
         let protect = || bind(copy, &path).and_then(|()| make_read_only(&path));

@@ -4,12 +4,14 @@ use super::{Workspace, create_folder, is_root, last_name, parents};
 use crate::runner::client_paths;
 use crate::runner::message::{HOME, Mount, NOBODY, TMP, WORK};
 use forge_adapters::command::ClientPaths;
-use rustix::fs::{AtFlags, Mode, OFlags, openat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, openat, symlinkat, unlinkat};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::fchown;
 use std::path::Path;
+
+const CACHE: &str = ".cache";
 
 impl Workspace {
     /// Returns those of the client's paths that the sandbox can have.
@@ -32,6 +34,19 @@ impl Workspace {
             }
         }
         Ok(client)
+    }
+
+    /// Creates `~/.cache`: a link to the lasting cache if there is one, and otherwise an empty folder.
+    ///
+    /// Call this once the runner has created its mount points, none of which may lie in what tasks have written.
+    pub(super) fn create_cache_folder(&mut self) -> io::Result<()> {
+        let home = self.create_parents(&format!("{HOME}/"))?;
+        let is_writable = true;
+        let Some(path) = self.profile.cache_path() else { return create_folder(&home, CACHE, is_writable).map(drop) };
+        if symlinkat(&path, &home, CACHE).is_err() {
+            self.unlinked_cache = Some(path);
+        }
+        Ok(())
     }
 
     /// Returns those of the client's paths that the sandbox has.

@@ -51,14 +51,7 @@ impl Workspace {
         let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
         let paths = || inputs.files.iter().map(InputFile::path);
         if !isolation.has_namespaces() {
-            let empty_folders =
-                inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
-            // A task's copies and archives of a folder inherit its mode, so a read-only mode gets in its way. Use one
-            // only where nothing else, such as another owner, protects the inputs for the next task.
-            let mode = if is_root() || isolation == Isolation::Container { 0o755 } else { 0o555 };
-            for folder in BTreeSet::from_iter(paths().flat_map(parents).chain(empty_folders).filter(is_sealed)) {
-                fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
-            }
+            self.set_modes(inputs, self.sealed_mode())?;
         }
 
         let outermost = BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed)));
@@ -74,7 +67,11 @@ impl Workspace {
             }
             self.profile.input_inodes.insert(identity.inode);
             if isolation.has_namespaces() {
-                let copy = self.shared_copies.locate(path).expect("with namespaces, every read-only input is shared");
+                let mut copy =
+                    self.shared_copies.locate(path).expect("with namespaces, every read-only input is shared");
+                if kind == FileType::Directory {
+                    copy = self.own_view(&copy, mounts.len()).unwrap_or(copy);
+                }
                 self.mounted_inputs.insert(identity.inode, copy.clone());
                 mounts.push((path.to_owned(), copy.into_os_string()));
             }
@@ -89,13 +86,38 @@ impl Workspace {
     pub fn open_folder(&self, path: &str) -> io::Result<OwnedFd> {
         let mut folder = self.work.try_clone()?;
         for name in path.split_terminator('/') {
-            folder = tree::open_folder(&folder, name)?;
-            // Outside the sandbox, a mounted input is only an empty mount point.
-            if let Some(copy) = self.mounted_inputs.get(&fstat(&folder)?.st_ino) {
-                folder = tree::open_folder(CWD, copy)?;
-            }
+            folder = self.behind_mount(tree::open_folder(&folder, name)?)?;
         }
         Ok(folder)
+    }
+
+    /// Returns what tasks see in place of a folder. Outside the sandbox, a mounted input is only an empty mount point.
+    pub(super) fn behind_mount(&self, folder: OwnedFd) -> io::Result<OwnedFd> {
+        match self.mounted_inputs.get(&fstat(&folder)?.st_ino) {
+            Some(copy) => tree::open_folder(CWD, copy),
+            None => Ok(folder),
+        }
+    }
+
+    /// Returns the mode of read-only folders. A task's copies and archives inherit it, so it lacks the write bit only
+    /// where nothing else, such as another owner, protects the inputs for the next task.
+    pub(super) fn sealed_mode(&self) -> Mode {
+        let isolation = self.profile.isolation;
+        let keeps_write_bit = is_root() || isolation.has_namespaces() || isolation == Isolation::Container;
+        Mode::from_raw_mode(if keeps_write_bit { 0o755 } else { 0o555 })
+    }
+
+    /// Sets the mode of the read-only folders among these inputs, as far as they exist.
+    pub(super) fn set_modes(&self, inputs: SharedInputs<'_>, mode: Mode) -> io::Result<()> {
+        let empty = inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
+        let folders = inputs.files.iter().flat_map(|file| parents(file.path())).chain(empty);
+        for folder in BTreeSet::from_iter(folders.filter(|folder| !inputs.writable_folders.contains(*folder))) {
+            match self.open_folder(folder) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                opened => fchmod(opened?, mode)?,
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Workspace::open_folder`], for a regular file.

@@ -71,10 +71,9 @@ class _Retry:
         self._caller = self._new_caller()
         # An initializer needs workers of its own.
         pool = os.urandom(16).hex() if self._first.spec.settings["initializer"] else None
-        self._sender = Sender(self._caller, job.transport, pool)
-        self._sender.is_executor = self._first.spec.settings["is_pool"]
+        self._sender = Sender(self._caller, job.transport, pool, is_executor=self._first.spec.settings["is_pool"])
         self._warnings: dict[str, str] = {}
-        self._sender.reduce = self._note_stored
+        self._sender.packer.reduce = self._note_stored
 
     def _note_stored(self, obj: Any) -> None:
         """Prepare a warning if an object in a call is one of the user's functions as it was submitted."""
@@ -83,6 +82,7 @@ class _Retry:
             self._warnings.setdefault(obj.__qualname__, f"{problem}; to change it, submit the calls again")
 
     def _find_tasks(self, stored: StoredJob, is_planned: bool) -> dict[int, CurrentCode]:
+        """Return the tasks that have not succeeded, each with the spec that holds its call."""
         code = self._first
         if not is_planned:
             return {task: code for task in code.spec.tasks if code.spec.item(task) is not None}
@@ -95,6 +95,7 @@ class _Retry:
         return tasks
 
     def _new_caller(self) -> Caller:
+        """Return a caller like the job's, and move the options that only the client applies into it."""
         caller: Caller = self._job.caller.continuing(self._request["spec"])
         caller.options |= {name: self._request["spec"].get(name) for name in ("secrets", "volumes")}
         if self._job.is_attached:
@@ -111,8 +112,16 @@ class _Retry:
         if not (self._caller.inputs or self._caller.workdir):
             self._keep_shared_inputs()
         if initializer := self._first.spec.settings["initializer"]:
-            self._sender.pack_initializer(self._first.load(initializer[0]))
+            self._sender.packer.pack_initializer(self._first.load(initializer[0]))
         items = self._pack_all()
+        self._warn_of_old_code()
+        name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
+        handle = PythonJob[Any](self._job.transport, self._sender.post(self._send, name, items))
+        self._hand_over(python_core_of(handle))
+        return handle
+
+    def _warn_of_old_code(self) -> None:
+        """Warn wherever the packed calls lack the user's latest edits."""
         for code in {self._first, *self._tasks.values()}:
             for function in code.shared_functions:
                 self._note_stored(function)
@@ -122,9 +131,9 @@ class _Retry:
                 warn(f"the retry lacks your edits to `{module}` since its import; use `importlib.reload` first")
         for message in self._warnings.values():
             warn(message)
-        name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
-        handle = PythonJob[Any](self._job.transport, self._sender.post(self._send, name, items))
-        job = python_core_of(handle)
+
+    def _hand_over(self, job: PythonCore) -> None:
+        """Give the new job what this process knows about the old one, and what the retry has changed."""
         self._job.hand_over(job)
         job.progress = self._job.progress
         job.caller = self._caller
@@ -134,7 +143,6 @@ class _Retry:
         job.classes = self._job.classes | self._sender.tracker.classes
         if job.output:
             job.output.rerun = set(self._tasks)
-        return handle
 
     def _send(self, spec: dict[str, Any]) -> Any:
         body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
@@ -166,10 +174,11 @@ class _Retry:
         if len(codes) != 1 or not (code := codes.pop()).spec.settings["head"]:
             return None
         function = replace_function(code.load_call(()), self._replace).function
-        self._sender.pack_head(function)
+        self._sender.packer.pack_head(function)
         return function
 
     def _pack(self, task: int, call: Call, spec: StoredSpec, item: Any) -> Item:
+        """Pack a call again. Its own input files are read again if possible, and otherwise taken from the old job."""
         files = []
         stored = list(spec.own_files(item))
         # An input from outside the current folder has lost its original path, so it cannot be read again.
@@ -178,11 +187,12 @@ class _Retry:
             for path, mode, parts in stored:
                 contents = list(parts)
                 self._check_unchanged(path, _blobs.digest_of(*contents))
-                files.append((path, mode, [self._sender.spool.add(part) for part in contents]))
+                files.append((path, mode, [self._sender.packer.spool.add(part) for part in contents]))
         seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
-        return self._sender.pack(*call, f"call {task}", seen, files)
+        return self._sender.packer.pack(*call, f"call {task}", seen, files)
 
     def _check_names(self) -> None:
+        """Find out whether the calls have several functions. If so, one must have the name of the corrected one."""
         names: set[str] = set()
 
         def note(function: Any) -> Any:
@@ -198,6 +208,7 @@ class _Retry:
             raise InvalidRequestError(detail, "invalid_request", [fix])
 
     def _replace(self, function: Any) -> Any:
+        """Return what to call in place of a stored function: the corrected one, or the one that now has its name."""
         if self._corrected is not None and (not self._is_mixed or name_of(function) == name_of(self._corrected)):
             return self._corrected
         # A wrapper such as numba's has the name of its function, but is pickled as a copy.

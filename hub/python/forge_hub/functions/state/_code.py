@@ -6,9 +6,11 @@ import builtins
 import dis
 import enum
 import functools
+import os
 import re
 import sys
 import types
+import weakref
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,12 +22,19 @@ from .._replica import MEMBER_SUFFIX
 SCRIPT = "__main__"
 CachedFunction = type(functools.cache(abs))
 METHOD_TYPES = (types.FunctionType, classmethod, staticmethod, property)
+#: Code that mentions one of these can reach any module.
+DYNAMIC_IMPORTS = ("import_module", "__import__", "resolve_name")
+
+#: A random token for each code object that has been sent, by its ID. Equal code objects can have different ones.
+_tokens: dict[int, str] = {}
 
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _SLOT_TYPES = ("member_descriptor", "getset_descriptor", "_tuplegetter", "_abc_data")
 _MODULE_BOOKKEEPING = re.compile(
     r"__(name|doc|package|loader|spec|file|cached|path|builtins?|warningregistry|(conditional_)?annotat\w+)__"
 )
+_STATELESS_TYPES = (types.ModuleType, type(None), int, float, str, bytes)
+_ENUM_BOOKKEEPING = re.compile(r"_[^_].*_")
 _CLASS_BOOKKEEPING = re.compile(r"__(module|qualname|doc|slots|firstlineno|annotat\w+)__")
 
 
@@ -85,27 +94,44 @@ def is_single_dispatch(function: types.FunctionType) -> bool:
 
 def variable_names(owner: Any) -> list[str]:
     """Return the variables of a module or a class, without the bookkeeping of Python and of class builders."""
-    is_enum = isinstance(owner, enum.EnumMeta)
-    names = []
-    for name, value in list(vars(owner).items()):
-        if is_enum and (name in owner.__members__ or (name[0] == name[-1] == "_" and name[:2] != "__")):
-            continue
-        if name.startswith("__") and name.endswith("__"):
-            if isinstance(owner, types.ModuleType):
-                is_data = not _MODULE_BOOKKEEPING.fullmatch(name)
-            else:
-                is_data = type(value) in (*METHOD_TYPES, str, int, float, list) and not _CLASS_BOOKKEEPING.fullmatch(
-                    name
-                )
-            if is_data:
-                names.append(name)
-        elif type(value).__name__ not in _SLOT_TYPES:
-            names.append(name)
-    if is_enum:
-        members = (name for name, member in owner.__members__.items() if member._name_ == name)
-        # A dot separates the parts of a variable's path.
-        names += [name + MEMBER_SUFFIX for name in members if "." not in name]
+    names = [name for name, value in list(vars(owner).items()) if _is_variable(owner, name, value)]
+    if isinstance(owner, enum.EnumMeta):
+        members: dict[str, Any] = dict(owner.__members__)
+        names = [name for name in names if name not in members and not _ENUM_BOOKKEEPING.fullmatch(name)]
+        # An alias has no attributes of its own, and a dot separates the parts of a variable's path.
+        names += [name + MEMBER_SUFFIX for name, member in members.items() if member._name_ == name and "." not in name]
     return names
+
+
+def _is_variable(owner: Any, name: str, value: Any) -> bool:
+    if not (name.startswith("__") and name.endswith("__")):
+        return type(value).__name__ not in _SLOT_TYPES
+    if isinstance(owner, types.ModuleType):
+        return not _MODULE_BOOKKEEPING.fullmatch(name)
+    return type(value) in (*METHOD_TYPES, str, int, float, list) and not _CLASS_BOOKKEEPING.fullmatch(name)
+
+
+def definition_of(function: types.FunctionType) -> tuple[str, str] | None:
+    """Return the name of one of the script's functions, and a token that changes whenever its cell is run again.
+
+    All lambdas have one name, so one counts only if it names a global in which it could keep something.
+    """
+    code = function.__code__
+    if code.co_name == "<lambda>":
+        values = map(function.__globals__.get, globals_in(code)[0])
+        if all(callable(value) or isinstance(value, _STATELESS_TYPES) for value in values):
+            return None
+    if id(code) not in _tokens:
+        _tokens[id(code)] = os.urandom(8).hex()
+        weakref.finalize(code, _tokens.pop, id(code), None).atexit = False
+    return function.__qualname__, _tokens[id(code)]
+
+
+@functools.lru_cache(maxsize=8192)
+def imports_dynamically(code: types.CodeType) -> bool:
+    """Return whether a function, or one nested in it, imports a module by a name that it computes."""
+    nested = (constant for constant in code.co_consts if isinstance(constant, types.CodeType))
+    return any(name in code.co_names for name in DYNAMIC_IMPORTS) or any(map(imports_dynamically, nested))
 
 
 @functools.lru_cache(maxsize=8192)
@@ -144,8 +170,13 @@ class Uses:
     globals: dict[str, None] = field(default_factory=dict)
     #: The globals that the pickled code assigns.
     assigned: set[str] = field(default_factory=set)
+    #: See `definition_of`.
+    definitions: dict[tuple[str, str], None] = field(default_factory=dict)
+    imports_dynamically: bool = False
 
     def update(self, other: Uses) -> None:
         self.classes |= other.classes
         self.globals |= other.globals
         self.assigned |= other.assigned
+        self.definitions |= other.definitions
+        self.imports_dynamically |= other.imports_dynamically

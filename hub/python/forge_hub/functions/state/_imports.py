@@ -24,7 +24,7 @@ from typing import Any
 
 from ...project import _distributions
 from ...project._imports import imports_within
-from .._replica import ABSENT, Key, plain_hash, read_variable
+from .._replica import ABSENT, Key, module_of, plain_hash, read_variable
 from . import _code
 from ._digest import IMMUTABLE, Digest, digest
 
@@ -45,22 +45,29 @@ class Import:
         self._record("", module)
 
     def _record(self, path: str, owner: Any) -> None:
+        """Take the baselines of the module or of the class at `path`, and of the classes that it defines."""
         self.owners[path] = owner
         for name in _code.variable_names(owner):
-            key = ((self.name, path), name)
             value = read_variable(owner, name)
-            is_fixed = type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
-            found = None if is_fixed else digest(value)
-            if origin := epoch.origins.get(id(value)):
-                # Workers get the object as the earlier import made it, whatever has happened to it since.
-                _, found = epoch.imports[origin[0][0]].baselines[origin]
-            self.baselines[key] = (value, found)
-            is_library_code = _code.is_global(value) and not _code.is_own(value.__module__)
-            if (is_fixed or found) and not is_library_code and (plain := plain_hash(value)):
-                self.hashes[key] = plain
+            self._take_baseline(((self.name, path), name), value)
             inner = f"{path}.{name}" if path else name
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
                 self._record(inner, value)
+
+    def _take_baseline(self, key: Key, value: Any) -> None:
+        is_fixed = type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
+        contents = None if is_fixed else digest(value)
+        if origin := epoch.origins.get(id(value)):
+            # Workers get the object as the earlier import made it, whatever has happened to it since.
+            _, contents = epoch.imports[module_of(origin)].baselines[origin]
+        self.baselines[key] = (value, contents)
+        is_library_code = _code.is_global(value) and not _code.is_own(value.__module__)
+        if (is_fixed or contents) and not is_library_code and (plain := plain_hash(value)):
+            self.hashes[key] = plain
+
+    def current_value(self, key: Key) -> Any:
+        (_, path), name = key
+        return read_variable(self.owners[path], name)
 
     @functools.cached_property
     def code(self) -> types.CodeType:
@@ -78,11 +85,15 @@ class Import:
                 names.add(importlib.util.resolve_name(name, self.module.__package__))
         return names
 
+    @functools.cached_property
+    def imports_dynamically(self) -> bool:
+        return _code.imports_dynamically(self.code)
+
     def changes(self) -> dict[Key, Any]:
         """Return the variables that have been assigned, changed or deleted since the import."""
         changed = {}
         for key, (original, expected) in self.baselines.items():
-            value = read_variable(self.owners[key[0][1]], key[1])
+            value = self.current_value(key)
             if value is not original or (expected and digest(value) != expected):
                 changed[key] = value
         for path, owner in self.owners.items():
@@ -208,11 +219,31 @@ class _Finder:
 
 def is_importable(name: str) -> bool:
     """Return whether this names a local module that has not been imported yet."""
-    package = name.partition(".")[0]
-    spec = None if package in sys.modules else PathFinder.find_spec(package)
+    if name in sys.modules or not name:
+        return False
+    package = name.rpartition(".")[0]
+    if not package:
+        spec = PathFinder.find_spec(name)
+    elif _code.is_own(package):
+        spec = PathFinder.find_spec(name, vars(sys.modules[package]).get("__path__", ()))
+    else:
+        return is_importable(package)
     return spec is not None and any(
-        _code.is_own_file(package, path) for path in spec.submodule_search_locations or [str(spec.origin)]
+        _code.is_own_file(name, path) for path in spec.submodule_search_locations or [str(spec.origin)]
     )
+
+
+def may_reach(modules: set[str], imports_dynamically: bool) -> list[Import]:
+    """Return the local modules that code which imports `modules` may use: all of them, if its imports do not tell."""
+    for name in sorted(modules):
+        if name != _code.SCRIPT and _code.is_own(name):
+            find(name)
+    records = epoch.reachable(modules)
+    imports_dynamically = imports_dynamically or any(record.imports_dynamically for record in records)
+    # What a module imports is known only once it has been imported itself.
+    if imports_dynamically or any(map(is_importable, modules.union(*(record.imports for record in records)))):
+        return list(epoch.imports.values())
+    return records
 
 
 def _add_unobserved(name: str) -> None:

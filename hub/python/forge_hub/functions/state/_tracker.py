@@ -1,13 +1,12 @@
-"""Takes the snapshot of a call: the script's globals that its code names, and what has changed in the user's modules.
-
-On a worker, `_replica` installs the versions that differ from those that it installed last, so what an initializer or a
-call has set stays until the client changes that variable.
+"""Takes the snapshot of a call: the script's globals that its code names, and what has changed in the modules that it
+can reach. On a worker, `_replica` installs it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import contextvars
+import dataclasses
 import os
 import sys
 import threading
@@ -23,7 +22,7 @@ from ...files._inputs import Inputs
 from ...files._spool import Spool
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
-from .._replica import ABSENT, Key, OwnerKey, read_variable
+from .._replica import ABSENT, Key, OwnerKey, module_of, read_variable
 from . import _code, _imports, _variables
 from ._code import SCRIPT, Uses
 from ._digest import Digest, digest
@@ -70,25 +69,65 @@ class Tracker:
         #: The user's classes that the calls can reach, and whose instances they thus may return.
         self.classes: weakref.WeakSet[type] = weakref.WeakSet()
         #: The globals that the initializer or a call assigns, and which workers thus can do without.
-        self.assigned: set[str] = set()
+        self._assigned: set[str] = set()
         #: The variables that have been reported as unpicklable.
-        self.warned: set[Key] = set()
-        self.send = send
+        self._warned: set[Key] = set()
+        self._send = send
         self._captures: dict[tuple[Any, ...], _Capture] = {}
 
     def snapshot(self, uses: Uses, may_have_changed: bool = True) -> Snapshot | None:
         """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script."""
-        key = (*uses.classes, *uses.globals)
+        key = (*uses.classes, *uses.globals, *uses.definitions, uses.imports_dynamically)
         submission = _submission.get() or object()
         with _lock:
             capture = self._captures.pop(key, None)
             if capture is None or not capture.is_current(may_have_changed and capture.submission is not submission):
-                capture = _Capture(self, uses)
+                capture = self._capture(uses)
             capture.submission = submission
             self._captures[key] = capture
             if len(self._captures) > CAPTURES_MAX:
                 del self._captures[next(iter(self._captures))]
             return capture.snapshot
+
+    def _capture(self, uses: Uses) -> _Capture:
+        """Pickle the variables. They may lead to further modules, and if those have changed, it takes another round."""
+        modules = _imports.may_reach(self.imported, uses.imports_dynamically)
+        changes = self.changes_in(modules)
+        while True:
+            pickles = _Pickles(uses, changes, self.inputs)
+            self.imported |= pickles.imported()
+            modules = _imports.may_reach(self.imported, pickles.uses.imports_dynamically)
+            found = self.changes_in(modules)
+            if found.keys() <= changes.keys():
+                break
+            changes |= found
+        self.classes.update(pickles.uses.classes)
+        self._assigned |= pickles.uses.assigned
+        self._report(pickles)
+        return _Capture(self, pickles, modules, changes)
+
+    def changes_in(self, modules: list[_imports.Import]) -> dict[Key, Any]:
+        """Return the variables that have changed in these modules since their import, and those that `send` names."""
+        changes: dict[Key, Any] = {}
+        for record in modules:
+            if sys.modules.get(record.name) is record.module:
+                changes |= record.changes()
+        for target in self._send:
+            changes |= _requested(target)
+        return changes
+
+    def _report(self, pickles: _Pickles) -> None:
+        """Warn of large variables, and of unpicklable ones that workers can do without. Raise for any other."""
+        for key, error in pickles.errors.items():
+            _, name = key
+            if not _replica.is_imported(key) and name not in self._assigned:
+                raise error
+            if key not in self._warned:
+                effect = "workers keep their own value, if they have one"
+                warn(f"`{pickles.label(key)}` cannot be pickled ({error.__cause__ or error}); {effect}")
+                self._warned.add(key)
+        for key in pickles.large:
+            _count_large(pickles.label(key))
 
 
 def _requested(target: str | types.ModuleType) -> dict[Key, Any]:
@@ -96,7 +135,7 @@ def _requested(target: str | types.ModuleType) -> dict[Key, Any]:
     name = target.__name__ if isinstance(target, types.ModuleType) else str(target)
     if name != SCRIPT and _code.is_own(name):
         record = _imports.find(name)
-        found = {key: read_variable(record.owners[key[0][1]], key[1]) for key in record.baselines}
+        found = {key: record.current_value(key) for key in record.baselines}
         code_types = (type, types.ModuleType, _code.CachedFunction, *_code.METHOD_TYPES)
         return {key: value for key, value in found.items() if not isinstance(value, code_types)}
     module, _, variable = name.rpartition(".")
@@ -115,10 +154,11 @@ class CallPickler(Pickler):
         self._tracker = tracker
 
     def pack_call(self, value: Any, what: str, may_have_changed: bool = True) -> Packed:
+        """Like `pack`, and attach a snapshot. Unless the variables `may_have_changed`, the last one is reused."""
         packed = self.pack(value, what)
         uses = self.uses
         if not self._tracker.tracks_script:
-            uses = Uses({kind: None for kind in uses.classes if kind.__module__ != SCRIPT}, uses.globals)
+            uses = dataclasses.replace(uses, classes={kind: None for kind in uses.classes if kind.__module__ != SCRIPT})
         packed.snapshot = self._tracker.snapshot(uses, may_have_changed)
         packed.epoch = _imports.epoch
         if packed.snapshot:
@@ -134,138 +174,151 @@ class CallPickler(Pickler):
         return super().reducer_override(obj)
 
     def reduce_own(self, obj: Any) -> Any:
-        tracker = self._tracker
-        is_tracked = tracker.tracks_script or obj.__module__ != SCRIPT
-        if not isinstance(obj, type) and _code.is_global(obj):
-            if is_tracked or type(obj) is _code.CachedFunction:
-                if obj.__module__ == SCRIPT:
-                    self.uses.globals[obj.__qualname__.partition(".")[0]] = None
-                else:
-                    self.imported.add(obj.__module__)
-                return _replica.look_up, (obj.__module__, obj.__qualname__)
-        elif is_tracked and isinstance(obj, type):
-            with _lock:
-                return _replica.owner, (_variables.class_key(obj),)
-        elif type(obj) is types.FunctionType and tracker.tracks_script and _code.home_of(obj) == SCRIPT:
+        """Refer to the snapshot's version of a function or a class, if it has one."""
+        if isinstance(obj, type) or _code.is_global(obj):
+            if self._tracker.tracks_script or obj.__module__ != SCRIPT or type(obj) is _code.CachedFunction:
+                return self._reduce_to_name(obj)
+        elif self._tracker.tracks_script and type(obj) is types.FunctionType and _code.home_of(obj) == SCRIPT:
             return self.reduce_bound(obj, SCRIPT)
         return super().reduce_own(obj)
 
+    def _reduce_to_name(self, obj: Any) -> Any:
+        if isinstance(obj, type):
+            with _lock:
+                return _replica.owner, (_variables.class_key(obj),)
+        if obj.__module__ == SCRIPT:
+            self.uses.globals[obj.__qualname__.partition(".")[0]] = None
+        else:
+            self.imported.add(obj.__module__)
+        return _replica.look_up, (obj.__module__, obj.__qualname__)
+
 
 class _Capture:
-    """Pickles the variables that a call needs, and then those that the code in these pickles names."""
+    """A snapshot, with what it takes to tell that it is still current. It keeps no replaced value alive."""
 
-    def __init__(self, tracker: Tracker, uses: Uses) -> None:
+    def __init__(
+        self, tracker: Tracker, pickles: _Pickles, modules: list[_imports.Import], changes: dict[Key, Any]
+    ) -> None:
         self._tracker = weakref.proxy(tracker)
+        self._modules = modules
+        self._globals = list(pickles.uses.globals)
+        self._classes = list(pickles.classes.values())
+        self._import_counts = self._count_imports()
+        #: The latest submission that has used it. See `one_submission`.
         self.submission: object = None
-        self._globals: list[str] = []
-        self._classes: dict[OwnerKey, type] = {}
-        self._definitions: list[Value] = []
-        #: The version of each variable that has no pickle. With None, workers keep whatever they have.
-        self._versions: dict[Key, str | None] = {}
+        self.snapshot = pickles.snapshot(tracker.imported, modules)
+        #: None if a digest would not notice every change.
+        self._digest = self._digest_variables(changes)
+        if self._digest and (pickles.has_raced() or any(map(_is_copied, self._digest.held))):
+            self._digest = None
+
+    def is_current(self, may_have_changed: bool) -> bool:
+        """Return whether another capture is certain to give the same snapshot."""
+        if self._import_counts != self._count_imports():
+            return False
+        if not may_have_changed:
+            return True
+        if self._digest is None:
+            return False
+        return self._digest == self._digest_variables(self._tracker.changes_in(self._modules))
+
+    def _count_imports(self) -> object:
+        """Return a value that changes whenever a module is imported, reloaded or newly needed by the calls."""
+        return _imports.epoch, len(_imports.epoch.imports), len(self._tracker.imported)
+
+    def _digest_variables(self, changes: dict[Key, Any]) -> Digest | None:
+        """Return a digest of the modules' `changes`, and of the present values of the snapshot's other variables."""
+        values = [sys.argv, changes, *(read_variable(sys.modules[SCRIPT], name) for name in self._globals)]
+        for kind in self._classes:
+            values.append({name: read_variable(kind, name) for name in _code.variable_names(kind)})
+        return digest(values)
+
+
+class _Pickles:
+    """Pickles the modules' `changes` and what a call `uses`, and then whatever the code in these pickles names."""
+
+    def __init__(self, uses: Uses, changes: dict[Key, Any], inputs: Inputs) -> None:
+        self._inputs = inputs
+        self._origins = _imported_objects(changes)
+        #: What the call and all of the pickles use.
+        self.uses = Uses()
+        #: The classes that workers cannot import, and their definitions.
+        self.classes: dict[OwnerKey, type] = {}
+        self._class_definitions: list[Value] = []
+        self.errors: dict[Key, UnpicklableError] = {}
+        self.large: list[Key] = []
         #: The variables that are pickled together, each group with its pickle and the mutable objects in it.
         self._groups: dict[tuple[Key, ...], tuple[Value, dict[int, Any]]] = {}
         self._objects: dict[Key, Any] = {}
-        self._errors: dict[Key, UnpicklableError] = {}
-        self._before: dict[Key, Digest | None] = {}
+        self._digests: dict[Key, Digest | None] = {}
         self._pending = [uses]
-        changes = self._changes()
-        self._origins = {identity: key for identity, key in _imports.epoch.origins.items() if key not in changes}
-        if argparse := sys.modules.get("argparse"):
-            # argparse compares `SUPPRESS` by identity, so it must not be copied.
-            self._origins[id(argparse.SUPPRESS)] = (("argparse", ""), "SUPPRESS")
         for key, obj in changes.items():
             self._add(key, obj)
         while self._pending:
             self._follow(self._pending.pop(0))
-        self._report_errors()
-        self.snapshot = self._pack()
-        self._imports = self._describe_imports()
-        self._digest = digest(self._read(changes))
-        if self._digest and (self._has_raced() or any(map(_is_copied, self._digest.held))):
-            self._digest = None
-        # A capture must not keep a replaced value alive.
-        self._objects.clear()
-        self._groups.clear()
-        self._errors.clear()
 
-    def is_current(self, may_have_changed: bool) -> bool:
-        """Return whether another capture is certain to give the same snapshot."""
-        if self._imports != self._describe_imports():
-            return False
-        if not may_have_changed:
-            return True
-        return self._digest is not None and self._digest == digest(self._read(self._changes()))
-
-    def _has_raced(self) -> bool:
+    def has_raced(self) -> bool:
         """Return whether another thread has changed a variable since it was pickled."""
         script = sys.modules[SCRIPT]
-        if any(read_variable(script, name) is not self._objects[(SCRIPT, ""), name] for name in self._globals):
+        if any(read_variable(script, name) is not self._objects[(SCRIPT, ""), name] for name in self.uses.globals):
             return True
-        return any(digest(obj) != self._before[key] for key, obj in self._objects.items())
+        return any(digest(obj) != self._digests[key] for key, obj in self._objects.items())
 
-    def _describe_imports(self) -> object:
-        return _imports.epoch, len(_imports.epoch.imports), len(self._tracker.imported)
-
-    def _changes(self) -> dict[Key, Any]:
-        changes: dict[Key, Any] = {}
-        for name, record in list(_imports.epoch.imports.items()):
-            if sys.modules.get(name) is record.module:
-                changes |= record.changes()
-        for target in self._tracker.send:
-            changes |= _requested(target)
-        return changes
-
-    def _read(self, changes: dict[Key, Any]) -> list[Any]:
-        found = [sys.argv, changes, *(read_variable(sys.modules[SCRIPT], name) for name in self._globals)]
-        for kind in self._classes.values():
-            found.append({name: read_variable(kind, name) for name in _code.variable_names(kind)})
-        return found
-
-    def _label(self, key: Key) -> str:
-        if key[0] in self._classes:
-            return f"{self._classes[key[0]].__name__}.{key[1]}"
+    def label(self, key: Key) -> str:
+        """Return a variable's name as the user would write it."""
+        owner, name = key
+        if owner in self.classes:
+            return f"{self.classes[owner].__name__}.{name}"
         return _replica.label(key).removeprefix(f"{SCRIPT}.")
 
+    def imported(self) -> set[str]:
+        """Return the modules that a worker has to import before it can install the variables."""
+        names = {module_of(key) for key in self._objects if _replica.is_imported(key) and key not in self.errors}
+        names.update(module for module, _ in map(_variables.class_key, self.uses.classes) if module)
+        return names.union(*(value.imported for value in self._values()))
+
+    def _values(self) -> list[Value]:
+        return [*self._class_definitions, *(value for value, _ in self._groups.values())]
+
     def _follow(self, uses: Uses) -> None:
-        self._tracker.assigned |= uses.assigned
+        self.uses.update(uses)
         for name in uses.globals:
             if ((SCRIPT, ""), name) not in self._objects:
-                self._globals.append(name)
                 self._add(((SCRIPT, ""), name), read_variable(sys.modules[SCRIPT], name))
         for kind in uses.classes:
-            self._add_class(kind)
+            importable_from, _ = owner = _variables.class_key(kind)
+            if not importable_from and owner not in self.classes:
+                self._add_class(owner, kind)
 
-    def _add_class(self, kind: Any) -> None:
-        self._tracker.classes.add(kind)
-        owner = _variables.class_key(kind)
-        if owner[0]:
-            self._tracker.imported.add(owner[0])
-        elif owner not in self._classes:
-            self._classes[owner] = kind
-            definition, names = _variables.define(kind, _imports.epoch)
-            self._definitions.append(definition)
-            self._pending.append(definition.uses)
-            if kind.__module__ == SCRIPT and _code.is_global(kind):
-                # A call that saves an instance with `pickle` needs the class under its name.
-                self._pending.append(Uses(globals={kind.__qualname__.partition(".")[0]: None}))
-            for name in dict.fromkeys([*names, *_code.variable_names(kind)]):
-                self._add((owner, name), read_variable(kind, name))
+    def _add_class(self, owner: OwnerKey, kind: Any) -> None:
+        self.classes[owner] = kind
+        definition, names = _variables.define(kind, _imports.epoch)
+        self._class_definitions.append(definition)
+        self._pending.append(definition.uses)
+        if kind.__module__ == SCRIPT and _code.is_global(kind):
+            # A call that saves an instance with `pickle` needs the class under its name.
+            self._pending.append(Uses(globals={kind.__qualname__.partition(".")[0]: None}))
+        for name in dict.fromkeys([*names, *_code.variable_names(kind)]):
+            self._add((owner, name), read_variable(kind, name))
 
     def _add(self, key: Key, obj: Any) -> None:
+        """Pickle a variable, and queue what its code uses."""
         self._objects[key] = obj
-        self._before[key] = digest(obj)
+        self._digests[key] = digest(obj)
         if obj is ABSENT:
-            self._versions[key] = _replica.DELETED
             return
         try:
             value, mutable = self._pickle([key])
         except UnpicklableError as error:
-            self._versions[key] = None
-            self._errors[key] = error
+            self.errors[key] = error
             return
         self._pending.append(value.uses)
         if value.packed.size() >= HINT_BYTES_MIN:
-            _count_large(self._label(key))
+            self.large.append(key)
+        self._join_groups(key, value, mutable)
+
+    def _join_groups(self, key: Key, value: Value, mutable: dict[int, Any]) -> None:
+        """Store a variable's pickle. If others hold one of its `mutable` objects, pickle all of them together."""
         keys = [key]
         for group, (_, others) in list(self._groups.items()):
             if not mutable.keys().isdisjoint(others.keys()):
@@ -276,68 +329,67 @@ class _Capture:
 
     def _pickle(self, keys: list[Key]) -> tuple[Value, dict[int, Any]]:
         variables = {key: self._objects[key] for key in keys}
-        what = f"the variable `{self._label(keys[0])}`"
-        return _variables.pack(variables, what, self._origins, self._tracker.inputs)
+        return _variables.pack(variables, f"the variable `{self.label(keys[0])}`", self._origins, self._inputs)
 
-    def _report_errors(self) -> None:
-        for key, error in self._errors.items():
-            if not _replica.is_imported(key) and key[1] not in self._tracker.assigned:
-                raise error
-            if key not in self._tracker.warned:
-                effect = "workers keep their own value, if they have one"
-                warn(f"`{self._label(key)}` cannot be pickled ({error.__cause__ or error}); {effect}")
-                self._tracker.warned.add(key)
-
-    def _pack(self) -> Snapshot | None:
-        values = list(self._definitions)
-        positions = {}
-        private = set()
-        # Unpickling an instance can run the user's code, which needs the variables that were found after it.
-        for keys in sorted(reversed(self._groups), key=self._has_instances):
-            value, _ = self._groups[keys]
-            values.append(value)
-            for position, key in enumerate(keys):
-                self._versions[key] = value.version
-                positions[key] = position
-                if _replica.is_imported(key):
-                    private.add(value.version)
-        records = self._modules(values)
-        needs_argv = records or any(map(_imports.is_importable, self._tracker.imported))
-        if not (needs_argv or self._versions or values):
+    def snapshot(self, imported: set[str], examined: list[_imports.Import]) -> Snapshot | None:
+        """Return the snapshot for a call that needs the modules in `imported`, unless it would be empty."""
+        versions = self._versions()
+        values = self._values()
+        private = {version for key, version in versions.items() if _replica.is_imported(key)}
+        modules = _imports.epoch.reachable(imported)
+        imports = _describe_imports(modules) if modules or any(map(_imports.is_importable, imported)) else None
+        if imports:
+            values.append(imports)
+            private.add(imports.version)
+        if not (versions or values):
             return None
-        imports = None
-        if needs_argv:
-            hashes = {key: each for record in records for key, each in record.hashes.items()}
-            packed = Pickler(Spool(), set()).pack([list(map(str, sys.argv)), hashes], "`sys.argv`")
-            imports = _variables.private_hash(packed.digest)
-            values.append(Value(imports, packed, Uses(), set()))
-            private.add(imports)
-        contents = {
-            "modules": [record.name for record in records],
-            "imports": imports,
-            "classes": list(self._classes),
-            "versions": self._versions,
-            "positions": positions,
+        contents: _replica.Snapshot = {
+            "modules": [record.name for record in modules],
+            "examined": [record.name for record in examined],
+            "imports": imports.version if imports else None,
+            "classes": list(self.classes),
+            "definitions": list(self.uses.definitions),
+            "versions": versions,
+            "positions": {key: position for keys in self._groups for position, key in enumerate(keys)},
         }
         packed = Pickler(Spool(), set()).pack(contents, "the snapshot")
         for value in values:
             packed.refs |= value.packed.refs
             packed.jobs |= value.packed.jobs
-        return Snapshot(packed, {value.version: value.packed for value in values}, private)
+        pickles = {value.version: value.packed for value in values}
+        return Snapshot(packed, pickles, pickles.keys() & private)
+
+    def _versions(self) -> dict[Key, str | None]:
+        """Return the version of each variable, in the order in which a worker has to install them."""
+        versions: dict[Key, str | None] = dict.fromkeys(self.errors)
+        versions |= {key: _replica.DELETED for key, obj in self._objects.items() if obj is ABSENT}
+        # Unpickling an instance can run the user's code, which needs the variables that were found after it.
+        for keys in sorted(reversed(self._groups), key=self._has_instances):
+            value, _ = self._groups[keys]
+            versions |= dict.fromkeys(keys, value.version)
+        return versions
 
     def _has_instances(self, keys: tuple[Key, ...]) -> bool:
+        """Return whether a group of variables may hold instances of the user's classes."""
+        value, _ = self._groups[keys]
         is_code = all(issubclass(type(self._objects[key]), (type, *_code.METHOD_TYPES)) for key in keys)
-        return not is_code and bool(self._groups[keys][0].uses.classes)
+        return not is_code and bool(value.uses.classes)
 
-    def _modules(self, values: list[Value]) -> list[_imports.Import]:
-        """Return the user's modules that a worker imports before it installs the variables."""
-        imported = self._tracker.imported
-        imported.update(*(value.imported for value in values))
-        imported.update(key[0][0] for key, version in self._versions.items() if version and _replica.is_imported(key))
-        for name in sorted(imported):
-            if name != SCRIPT and _code.is_own(name):
-                _imports.find(name)
-        return _imports.epoch.reachable(imported)
+
+def _imported_objects(changes: dict[Key, Any]) -> dict[int, Key]:
+    """Return the variables whose objects a worker takes from its own imports, by the IDs of those objects."""
+    origins = {identity: key for identity, key in _imports.epoch.origins.items() if key not in changes}
+    if argparse := sys.modules.get("argparse"):
+        # argparse compares `SUPPRESS` by identity, so it must not be copied.
+        origins[id(argparse.SUPPRESS)] = (("argparse", ""), "SUPPRESS")
+    return origins
+
+
+def _describe_imports(modules: list[_imports.Import]) -> Value:
+    """Pickle what a worker needs to repeat and check these imports: `sys.argv`, and the hashes of their variables."""
+    hashes = {key: each for record in modules for key, each in record.hashes.items()}
+    packed = Pickler(Spool(), set()).pack([list(map(str, sys.argv)), hashes], "`sys.argv`")
+    return Value(_variables.private_hash(packed.digest), packed, Uses(), set())
 
 
 def _is_copied(obj: Any) -> bool:

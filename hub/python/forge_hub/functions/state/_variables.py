@@ -1,6 +1,6 @@
 """Pickles variables. The hash of a pickle is its version.
 
-Each variable has its own pickle, so that a change to one leaves the others alone on a worker. Variables that share a
+Each variable has its own pickle, so that a change to one does not upload the others again. Variables that share a
 mutable object are pickled together, so that they share it there too.
 """
 
@@ -136,5 +136,5 @@ class _ReferencingPickler(_ValuePickler):
             return obj
         key = self._origins.get(id(obj))
         if key:
-            self.imported.add(key[0][0])
+            self.imported.add(_replica.module_of(key))
         return key

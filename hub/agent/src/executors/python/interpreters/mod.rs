@@ -101,7 +101,7 @@ impl Interpreters {
     }
 
     /// Returns the interpreter of a `version` such as `3.11`, or by default the first. With `packages`, it is in an
-    /// environment that has only those.
+    /// environment that has only those, or also others of the client's `venv`.
     ///
     /// # Errors
     /// Fails with `python_not_found`, `environment_failed` or `agent_disk_full`, or if `host` cancels.
@@ -111,6 +111,7 @@ impl Interpreters {
         version: Option<&str>,
         packages: Option<&[String]>,
         wheels: &[Wheel],
+        venv: Option<String>,
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
         let pythons = self.pythons.current();
@@ -131,7 +132,7 @@ impl Interpreters {
 
         // A change to the interpreter, to uv's settings or to a wheel gives another cache key, and so a new environment.
         let tools = Digest::of(&encode(&(&python.version, &python.executable, python.stamp, Settings::read(), wheels)));
-        let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
+        let key = (project, Recipe::Wheels { tools, packages: packages.clone(), venv });
         let installed = self.environments.get(key, host, |builder, host| {
             environment::build(builder, &uv, project, python, &packages, wheels, host)
         })?;

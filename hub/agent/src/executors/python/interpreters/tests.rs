@@ -76,7 +76,7 @@ impl Agent {
     }
 
     fn get(&self, package: &str) -> Result<Arc<Interpreter>, Stop> {
-        self.interpreters.get(ProjectId(1), Some("3.11"), Some(&[package.to_owned()]), &[], &mut Bare)
+        self.interpreters.get(ProjectId(1), Some("3.11"), Some(&[package.to_owned()]), &[], None, &mut Bare)
     }
 
     /// Returns the packages that uv was asked to install.
@@ -187,7 +187,8 @@ fn cancelled_build_is_started_again_by_the_next_task() {
     }
     let agent = Agent::new();
     let mut host = CancelsOnceExists(agent.folder.path().join("uv.hung"));
-    let cancelled = agent.interpreters.get(ProjectId(1), Some("3.11"), Some(&["hanging".to_owned()]), &[], &mut host);
+    let cancelled =
+        agent.interpreters.get(ProjectId(1), Some("3.11"), Some(&["hanging".to_owned()]), &[], None, &mut host);
     assert_eq!(cancelled.err(), Some(Stop::Cancelled));
     agent.get("hanging").expect("an environment");
     assert_eq!(agent.installs(), "hanging hanging");

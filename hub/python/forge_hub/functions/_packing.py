@@ -1,0 +1,165 @@
+"""Copies calls at the moment of their submission, without using the network."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import types
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from ..errors import InvalidRequestError
+from ..files._spool import SPOOLED_BYTES_MIN, Spool
+from . import _captions
+from ._pickling import Packed, Pickler, Ref
+from ._shipping import OWN_BLOB_BYTES_MIN, Item
+from .state import _imports
+from .state._code import is_global
+from .state._tracker import CallPickler, Tracker
+
+ITEMS_MAX = 10_000_000
+SEARCHED_MAX = 64
+
+_SCALARS = frozenset({type(None), bool, int, float})
+_CONTAINERS = frozenset({list, tuple, dict})
+#: Iterating over these runs none of the user's code, which could change an array between two calls.
+_STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
+
+
+@dataclasses.dataclass
+class Head:
+    """The function that all calls of a map have. Their own pickles continue where its `pickler` has stopped."""
+
+    pickler: Pickler
+    packed: Packed
+    #: Whether the pickle is just the function's name, so that a worker need not load a copy for each call.
+    is_name: bool
+    parameter_names: Sequence[str]
+
+
+class Packer:
+    """Packs the calls of one job or one executor. `describe_process` says what their workers inherit."""
+
+    def __init__(self, tracker: Tracker, describe_process: Callable[[], dict[str, Any]]) -> None:
+        self._tracker = tracker
+        self._inputs = tracker.inputs
+        self._describe_process = describe_process
+        #: What workers inherit, as of the first call.
+        self.inherited: dict[str, Any] = {}
+        #: See `Pickler`.
+        self.reduce: Callable[[Any], Any] | None = None
+        self.spool = Spool()
+        self.head: Head | None = None
+        #: The initializer's pickle for each epoch that has calls.
+        self.initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
+        #: The long strings among the last call's arguments, by position, each with its `Ref` if it has recurred.
+        self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
+
+    def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
+        """Copy what each worker calls first, unless that has been done for the epoch of this call."""
+        epoch = call.epoch if call and call.epoch else _imports.epoch
+        if epoch not in self.initializers:
+            packed = CallPickler(Spool(), self._tracker).pack_call(initializer, "the initializer")
+            self.initializers[epoch] = dataclasses.replace(packed, epoch=None)
+        return self.initializers[epoch]
+
+    def _pickler(self) -> CallPickler:
+        self.inherited = self.inherited or self._describe_process()
+        return CallPickler(self.spool, self._tracker, self.reduce)
+
+    def pack(
+        self,
+        function: Any,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        what: str,
+        seen: Any = None,
+        kept_files: list[Any] | None = None,
+    ) -> Item:
+        """Return a copy of a call.
+
+        `seen` has the arguments and keywords as the user gave them, if they differ. `kept_files` has the call's own
+        input files from an earlier job.
+        """
+        seen_args, seen_kwargs = seen or (args, kwargs)
+        # The keywords of a map are bound to its function.
+        bound = function.keywords if self._inputs.selectors and isinstance(function, functools.partial) else {}
+        own_files = kept_files or self._inputs.select(seen_args, bound | seen_kwargs, self.spool)
+        if self.head and not own_files and all(map(_is_scalar, args)):
+            return args
+        if seen:
+            candidates = [*seen_args, *seen_kwargs.values()]
+        else:
+            args = tuple(map(self._shared_if_constant, args, itertools.count()))
+            candidates = [function, *args, *kwargs.values()]
+        packed = self._pickle((_likely_shared(candidates), function, args, kwargs), what)
+        packed.files = own_files
+        packed.caption = _captions.of_arguments(_captions.parameter_names(function), args, kwargs)
+        return packed
+
+    def _pickle(self, call: tuple[Any, ...], what: str) -> Packed:
+        pickler = self._pickler()
+        pickler.is_for_one_call = True
+        if self.head:
+            pickler.follow(self.head.pickler)
+        # All calls of a map have the variables as they were when its function was packed.
+        return pickler.pack_call(call, what, may_have_changed=self.head is None)
+
+    def _shared_if_constant(self, value: Any, position: int) -> Any:
+        """Replace a long string that recurs between calls by a shared value. No call can change it."""
+        last, ref = self._strings.pop(position, (None, None))
+        if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
+            return value
+        ref = (ref or Ref(value)) if value is last else None
+        self._strings[position] = (value, ref)
+        return ref or value
+
+    def pack_head(self, function: Any) -> None:
+        """Copy the function that all calls have."""
+        pickler = self._pickler()
+        packed = pickler.pack_call(function, "the function, or a variable that it uses,")
+        self.head = Head(pickler, packed, is_global(function), _captions.parameter_names(function))
+
+    def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
+        """Pack a call for each item, while holding only one of them in memory."""
+        self.spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
+        # The function is pickled once, unless a generator could change what it holds between two calls.
+        if is_global(function) or types.GeneratorType not in map(type, iterables):
+            self.pack_head(function)
+        calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
+        if not self._inputs.selectors and all(map(_has_only_scalars, iterables)):
+            items: list[Item] = list(calls)
+        else:
+            items = [self.pack(function, args, {}, f"item {number}") for number, args in enumerate(calls)]
+        if len(items) > ITEMS_MAX:
+            fix = "do more work in each call, or use an executor's `map` with `buffersize=`"
+            raise InvalidRequestError(f"a map is limited to {ITEMS_MAX:,} items", "too_many_items", [fix])
+        return items
+
+
+def _likely_shared(values: list[Any]) -> list[Any]:
+    """Return the long containers, and then the other objects, among some arguments or in short containers of theirs.
+
+    A pickle numbers its objects, so these have the same opcodes in several calls only if they come before what varies.
+    """
+    long = []
+    others = []
+    for value in itertools.islice(values, SEARCHED_MAX):  # Breadth first
+        if type(value) not in _CONTAINERS:
+            others += [] if _is_scalar(value) else [value]
+        elif len(value) > SEARCHED_MAX:
+            long.append(value)
+        else:
+            values += value.values() if type(value) is dict else value
+    return sorted(long, key=len, reverse=True) + others
+
+
+def _is_scalar(value: Any) -> bool:
+    return type(value) in _SCALARS or (type(value) is str and len(value) < SPOOLED_BYTES_MIN)
+
+
+def _has_only_scalars(values: Iterable[Any]) -> bool:
+    """Return whether the values are known to need no packing, without consuming an iterator."""
+    return type(values) is range or (type(values) in (list, tuple) and _SCALARS.issuperset(map(type, values)))

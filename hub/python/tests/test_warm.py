@@ -1,0 +1,109 @@
+"""What lasts on an agent: a user's `~/.cache`, and workers whose project has only gained data files."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from cluster import Cluster, wait_until
+from test_programs import team  # noqa: F401
+
+SCRIPT = """
+import functools, glob, os, sys, warnings
+from pathlib import Path
+import forge_hub
+
+@functools.cache
+def worker():
+    return os.urandom(8)
+
+def read():
+    return {path: Path(path).read_text() for path in glob.glob("**/*.csv", recursive=True)}
+
+warnings.simplefilter("error", forge_hub.ForgeWarning)
+hub = forge_hub.Client().options(packages=False, workdir=sys.argv[1] or None)
+workers = []
+for change in sys.argv[2:]:
+    if change.startswith("call:"):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            hub.submit(os.system, change[5:]).result()
+        continue
+    os.system(change)
+    name, files = hub.submit(lambda: (worker(), read())).result()
+    assert files == read(), change
+    print("kept" if name in workers else "new")
+    workers = [name]
+"""
+CHANGES = {
+    "mkdir data empty; echo 1 > data/a.csv": "new",
+    "echo 2 > top.csv": "kept",
+    "echo 3 > data/b.csv; echo 3 > empty/b.csv": "kept",
+    "mkdir -p data/deep fresh; echo 4 | tee data/deep/c.csv > fresh/c.csv": "kept",
+    "echo 5 > fresh/d.csv; head -c 2000000 /dev/zero > data/large": "kept",
+    "echo 6 > data/b.csv": "new",
+    "rm top.csv": "new",
+    "touch json5.py": "new",
+}
+APPEND = "-- sh -c 'echo x >> ~/.cache/count; wc -l < ~/.cache/count'"
+
+
+@pytest.mark.parametrize("team", ["namespaces", "no-namespaces"], indirect=True)
+@pytest.mark.parametrize("workdir", ["", "."])
+def test_only_new_data_files_keep_a_worker(team, workdir, tmp_path):  # noqa: F811
+    (tmp_path / "main.py").write_text(SCRIPT)
+    done = team.run([sys.executable, "main.py", workdir, *CHANGES], cwd=tmp_path)
+    assert (done.stdout.split(), done.stderr) == (list(CHANGES.values()), "")
+
+
+def test_later_job_sees_nothing_that_calls_have_done_to_added_files(lab):
+    Path("main.py").write_text(SCRIPT)
+    changes = ["true", "echo good > a.csv", "call:sed -i s/good/bad/ a.csv", "true"]
+    changes += ["call:mkdir out; touch out/old.csv", "mkdir out; touch out/new.csv"]
+    done = lab.run([sys.executable, "main.py", "", *changes])
+    assert (done.stdout.split(), done.stderr) == (["new", "kept", "new", "new"], "")
+
+
+@pytest.mark.parametrize("team", ["namespaces", "no-namespaces"], indirect=True)
+def test_commands_and_calls_share_a_cache(team, tmp_path):  # noqa: F811
+    assert [team.forge(f"run {APPEND}", cwd=tmp_path) for _ in range(2)] == ["1", "2"]
+    call = "forge_hub.Client().options(packages=False).submit(os.system, 'wc -l < ~/.cache/count').result()"
+    assert team.run([sys.executable, "-c", f"import forge_hub, os; {call}"], cwd=tmp_path).stdout == "2\n"
+
+
+def test_cache_is_private_lasts_and_is_bounded():
+    with Cluster() as cluster:
+        cluster.start()
+        cluster.add_agent(options="--disk 400M")
+        assert cluster.forge(f"run {APPEND}") == "1"
+        colleague = cluster.json("key create colleague --project default")["key"]
+        assert cluster.forge(f"run {APPEND}", variables={"FORGE_KEY": colleague}) == "1"
+        cluster.stop("a1")
+        cluster.resume("a1")
+        assert cluster.forge(f"run {APPEND}") == "2"
+
+        flood = "for n in 1 2 3; do head -c 50M /dev/zero > ~/.cache/$n; done; sleep 600"
+        assert "disk" in cluster.sh(f"! forge run -- sh -c '{flood}' 2>&1")
+        wait_until(lambda: "evicting a `~/.cache`" in cluster.log("a1"))
+        assert cluster.forge(f"run {APPEND}") == "1"
+        assert cluster.forge(f"run {APPEND}", variables={"FORGE_KEY": colleague}) == "2"
+
+
+def test_verified_tasks_get_an_empty_cache():
+    with Cluster() as cluster:
+        cluster.start_dev()
+        counts = [cluster.forge(f"run {options} {APPEND}") for options in ("", "--verify critical") * 2]
+        assert counts == ["1", "1", "2", "1"]
+
+
+def test_workers_agree_on_hashes(hub):
+    with hub.executor(1, max_tasks_per_child=1) as pool:
+        assert len(set(pool.map(hash, ["text"] * 3))) == 1
+
+
+def test_scripts_of_one_virtual_environment_share_a_build(lab):
+    def prefix(modules):
+        script = f"import forge_hub, sys\ndef call():\n import {modules}\n return sys.prefix\n"
+        Path("main.py").write_text(script + "print(forge_hub.Client().submit(call).result())")
+        return lab.sh("python main.py")
+
+    assert prefix("packaging, pathspec") == prefix("pathspec") != prefix("pathspec, urllib3")
