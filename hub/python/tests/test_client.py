@@ -58,7 +58,11 @@ def test_arguments_override_the_environment_which_overrides_the_file(
 
 
 def test_every_documented_option_is_converted() -> None:
-    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS - _options.SETTINGS | {"progress", "set"}
+    assert forge_hub.TaskOptions.__optional_keys__ == _options.OPTIONS - _options.SETTINGS | {
+        "in_place",
+        "progress",
+        "set",
+    }
 
 
 @pytest.mark.parametrize(
