@@ -53,7 +53,7 @@ def test_unverified_exception_is_not_unpickled(fleet: Client) -> None:
 
 def test_random_function_says_what_differed_and_so_does_its_retry(fleet: Client) -> None:
     job = fleet.options(verify="critical").submit(os.urandom, 16)
-    with pytest.raises(JobFailedError, match=f"{BETWEEN}value; it also differs on [^,]*\nhint: seed"):
+    with pytest.raises(JobFailedError, match=f"{BETWEEN}value; it also differs on [^,]*\n.*\nhint: seed"):
         job.result()
     assert job.status()["wrong_results"] == 0
     with pytest.raises(JobFailedError, match=BETWEEN):
