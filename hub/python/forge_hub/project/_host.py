@@ -65,12 +65,12 @@ class SharedDisk(Host):
 
     @staticmethod
     def environment() -> dict[str, str]:
-        """Return the entry of `env` that has this process's variables, except Forge's, Slurm's and SSH's."""
+        """Return the entry of `env` that has this process's variables, except Forge's and SSH's."""
         entries = []
         for name, value in sorted(os.environ.items()):
             if _NOT_UTF8.search(name + value):
                 warn(f"calls do not get the variable {name!r}, which is not UTF-8")
-            elif not name.startswith(("FORGE_", "SLURM_", "SSH_")):
+            elif not name.startswith(("FORGE_", "SSH_")):
                 entries.append(f"{name}={value}")
         return {"SUBMIT_ENVIRONMENT": base64.b64encode(zlib.compress("\0".join(entries).encode())).decode()}
 
