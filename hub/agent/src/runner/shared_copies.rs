@@ -36,7 +36,7 @@ pub(super) struct CopyIndex {
 struct SharedCopy {
     /// The absolute path of the file or folder.
     root: PathBuf,
-    /// Its path among the inputs.
+    /// The path of the file or folder among the inputs.
     unit: String,
     is_complete: AtomicBool,
     /// Held by the task that is writing the copy.

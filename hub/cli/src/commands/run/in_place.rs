@@ -25,7 +25,7 @@ const PACKED_BYTES_MAX: usize = 48 << 10;
 pub enum Exported {
     #[default]
     All,
-    /// Those that a login shell starts with.
+    /// The variables that a login shell starts with.
     Login,
 }
 
