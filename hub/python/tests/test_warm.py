@@ -100,10 +100,12 @@ def test_workers_agree_on_hashes(hub):
         assert len(set(pool.map(hash, ["text"] * 3))) == 1
 
 
-def test_scripts_of_one_virtual_environment_share_a_build(lab):
-    def prefix(modules):
+def test_scripts_of_one_user_and_virtual_environment_share_a_build(lab):
+    def prefix(modules, variables=None):
         script = f"import forge_hub, sys\ndef call():\n import {modules}\n return sys.prefix\n"
         Path("main.py").write_text(script + "print(forge_hub.Client().submit(call).result())")
-        return lab.sh("python main.py")
+        return lab.run([sys.executable, "main.py"], variables, check=True).stdout
 
     assert prefix("packaging, pathspec") == prefix("pathspec") != prefix("pathspec, urllib3")
+    colleague = lab.json("key create colleague --project default")["key"]
+    assert prefix("packaging", {"FORGE_KEY": colleague}) != prefix("packaging")

@@ -47,8 +47,8 @@ pub(super) enum Recipe {
         tools: Digest,
         /// Sorted and unique.
         packages: Vec<String>,
-        /// The client's virtual environment, if all packages are pinned from it.
-        venv: Option<String>,
+        /// Identifies the client's virtual environment and its API key, if all packages are pinned from it.
+        venv: Option<Digest>,
     },
     Image(Vec<Digest>),
     Conda {
@@ -364,7 +364,7 @@ mod tests {
         let recipe = |packages: &str, venv: Option<&str>| Recipe::Wheels {
             tools: Digest::default(),
             packages: packages.split(' ').map(String::from).collect(),
-            venv: venv.map(String::from),
+            venv: venv.map(|name| Digest::of(name.as_bytes())),
         };
         let built = recipe("a==1 b==1", Some("mine"));
         assert!(built.serves(&recipe("a==1", Some("mine"))) && built.serves(&recipe("a==1 b==1", None)));

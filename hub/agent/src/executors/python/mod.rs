@@ -85,7 +85,7 @@ impl Calls {
                 Some(&spec.python),
                 spec.packages.as_deref(),
                 spec.options.wheels.as_deref().unwrap_or_default(),
-                spec.client.as_ref().and_then(|client| client.venv.clone()).filter(|_| !key.is_verified),
+                key.shared_venv(),
                 capture.host,
             )?,
         };

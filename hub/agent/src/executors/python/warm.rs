@@ -9,6 +9,7 @@ use crate::executors::gpus::Assigned;
 use crate::executors::idle::Idle;
 use crate::executors::volumes::Volume;
 use crate::runner::SharedInputs;
+use forge_adapters::encoding::encode;
 use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
 use forge_kernels::host::Stop;
@@ -40,6 +41,18 @@ pub struct WorkerKey {
 }
 
 impl WorkerKey {
+    /// Identifies the environments that may serve this worker although they have further packages.
+    ///
+    /// Any package can run code when Python starts, and a colleague can copy `client.venv`, so it counts only together
+    /// with the API key.
+    pub fn shared_venv(&self) -> Option<Digest> {
+        if self.is_verified {
+            return None;
+        }
+        let venv = self.spec.client.as_ref()?.venv.as_ref()?;
+        Some(Digest::of(&encode(&(self.placement.incarnation, self.submitter?, venv))))
+    }
+
     fn belongs_to(&self, group: &WorkerGroup) -> bool {
         self.placement.project == group.project
             && self.submitter == Some(group.submitter)

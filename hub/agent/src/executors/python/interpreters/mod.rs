@@ -111,7 +111,7 @@ impl Interpreters {
         version: Option<&str>,
         packages: Option<&[String]>,
         wheels: &[Wheel],
-        venv: Option<String>,
+        venv: Option<Digest>,
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
         let pythons = self.pythons.current();
