@@ -116,6 +116,10 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
                 );
             }
+            // Such a key would still work once the user has joined.
+            if !e.is_invitation && other_user.is_some_and(|user| world.tenants.users().is_invited(user, at)) {
+                return Some("that user has been invited, and gets a key by accepting the invitation".into());
+            }
             if other_user.is_some_and(|user| world.scheduler.workers().runs_in_place(user)) {
                 return Some("that user runs jobs in place, so only an operator can give them a new key".into());
             }

@@ -148,6 +148,11 @@ impl Users {
         self.keys_of(user).any(|(_, key)| key.is_live(at) && !key.is_invitation)
     }
 
+    /// Returns whether a user has an invitation that can still be accepted.
+    pub fn is_invited(&self, user: UserId, at: Timestamp) -> bool {
+        self.keys_of(user).any(|(_, key)| key.is_live(at) && key.is_invitation)
+    }
+
     /// Returns the properties of a key that determine its permissions.
     pub fn credential<'k>(&self, key: &'k Key) -> Credential<'k> {
         key.credential(self.role_of(key))

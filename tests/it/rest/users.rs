@@ -47,6 +47,17 @@ async fn invitation_admits_one_of_many_until_it_expires_or_is_replaced() {
 }
 
 #[tokio::test]
+async fn administrator_cannot_keep_a_key_of_a_user_whom_they_invite() {
+    let cluster = LocalCluster::start().await;
+    let carol = join(&cluster.client(), "carol", "admin").await;
+    let invited = invite(&carol, "bob", "member").await;
+    let spare_key = json!({"label": "spare", "user": "bob"});
+    carol.post("/v1/keys", spare_key.clone()).await.is(403);
+    accept(&invited, "bob").await.is(200);
+    carol.post("/v1/keys", spare_key).await.is(403);
+}
+
+#[tokio::test]
 async fn removal_ends_keys_invitations_and_jobs_but_keeps_results() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
