@@ -88,6 +88,26 @@ def test_cache_is_private_lasts_and_is_bounded():
         assert cluster.forge(f"run {APPEND}", variables={"FORGE_KEY": colleague}) == "2"
 
 
+def test_retry_of_a_colleagues_command_never_counts_as_ones_own(lab):
+    colleague = {"FORGE_KEY": lab.json("key create mallory --project default")["key"]}
+    lab.forge("run -- sh -c 'echo token > ~/.cache/secret'")
+    Path("project").mkdir()
+    data = Path("project/data")
+    data.write_text("mine")
+    script = "ls ~/.cache; echo theirs > data; false"
+    original = lab.forge(f"run --detach -o id --workdir project -- sh -c '{script}'", variables=colleague)
+    job = original
+    for _ in range(2):
+        lab.forge(f"job wait {job}", code=3)
+        job = lab.forge(f"job retry {job} --detach -o id")
+    lab.forge(f"job wait {job}", code=3)
+    assert "secret" not in lab.forge(f"logs {job}")
+
+    lab.forge(f"job delete {original} --yes", variables=colleague)
+    lab.forge(f"job result {job} --save project")
+    assert data.read_text() == "mine"
+
+
 def test_verified_tasks_get_an_empty_cache():
     with Cluster() as cluster:
         cluster.start_dev()

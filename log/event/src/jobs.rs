@@ -155,6 +155,10 @@ pub struct JobSubmitted {
     /// The jobs whose output files are among `inputs`, because the spec named them as `JOB:PATH`.
     #[serde(default)]
     pub input_jobs: Vec<JobId>,
+    /// Whether this retry runs another user's program. It then gets neither the submitter's cache on agents, nor the
+    /// right to replace their files.
+    #[serde(default)]
+    pub is_borrowed: bool,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
     /// Set only in imported jobs. A submission that has it is rejected.

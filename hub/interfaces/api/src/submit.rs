@@ -248,6 +248,7 @@ pub fn read(body: &Value, project: ProjectId, adapters: &dyn Adapters) -> Result
         input_paths: Vec::new(),
         is_open: filled(request.open),
         input_jobs: Vec::new(),
+        is_borrowed: false,
         recheck: None,
     };
     crate::dependency::check_reuse(&fact)?;

@@ -252,7 +252,8 @@ pub struct TaskTerms {
     pub time_left: DurationMs,
     /// The saved state to resume from.
     pub checkpoint: Option<Digest>,
-    /// The API key that submitted the task. Tasks of different keys never share a process.
+    /// The API key that submitted the task, unless it repeats another user's program. Tasks of different keys never share
+    /// a process or a cache.
     pub submitter: Option<forge_event::KeyId>,
     /// The project's name. Set if the task needs secrets, because an agent's owner may list them under that name.
     pub project_name: String,

@@ -69,7 +69,7 @@ impl JobCache {
             let grant = world.scheduler.leases().find(agent, lease);
             Some(TaskTerms {
                 attempt: grant.map_or(lease.attempt, |grant| grant.number),
-                submitter: stage.submitter,
+                submitter: if job.submitted.is_borrowed { None } else { stage.submitter },
                 features: stage.demand.features.clone(),
                 project_name: consent.map(|consent| consent.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,

@@ -41,16 +41,16 @@ impl Submitter<'_> {
         {
             request["spec"]["env"] = env;
         }
+        let is_borrowed = submitted.is_borrowed || !self.owns(original);
         // A colleague must not choose where this user's client saves files.
-        if !self.owns(original)
-            && let Some(client) = request.pointer_mut("/spec/client").and_then(Value::as_object_mut)
-        {
+        if is_borrowed && let Some(client) = request.pointer_mut("/spec/client").and_then(Value::as_object_mut) {
             client.remove("save");
         }
         let mut draft = self.draft(original.project(), &request)?;
 
         let fact = &mut draft.submission.fact;
         fact.input_jobs.clone_from(&submitted.input_jobs);
+        fact.is_borrowed = is_borrowed;
         if let Some(earlier) = reused {
             check_failed_tasks(id, original, is_recalled, fact)?;
             depend_on(fact, earlier).reuse = Some(Reuse::Succeeded);

@@ -82,6 +82,7 @@ fn submitted() -> JobSubmitted {
         inputs: vec![digest(9)],
         input_paths: vec!["reads/a.fq".into()],
         input_jobs: vec![forge_event::JobId(3)],
+        is_borrowed: false,
         recheck: None,
         is_open: false,
     }

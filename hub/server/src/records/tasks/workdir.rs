@@ -40,7 +40,7 @@ pub struct Query {
 pub async fn changes(requester: &Requester, job: &JobSnapshot, query: Query) -> Result<WorkdirChanges, Problem> {
     let is_own = |job: &Job| requester.hub.read(|world| world.tenants.user_of(job.by.key)) == requester.user;
     let table = TaskTable::of(job)?;
-    let mut own = is_own(&table.job);
+    let own = is_own(&table.job) && !table.job.submitted.is_borrowed;
     let mut earlier_files = Vec::new();
     let mut retry = table.clone();
     for _ in 0..RETRIED_JOBS_MAX {
@@ -48,12 +48,7 @@ pub async fn changes(requester: &Requester, job: &JobSnapshot, query: Query) -> 
         let Some(earlier) = job.other(id)? else { break };
         // Anyone can set the label, so it may name any job.
         let record = earlier.get().record;
-        if record.project() != table.job.project() || !record.has_tasks() {
-            break;
-        }
-        // A retry of a colleague's job still runs the colleague's program.
-        if !is_own(record) {
-            own = false;
+        if !is_own(record) || record.project() != table.job.project() || !record.has_tasks() {
             break;
         }
         retry = TaskTable::of(&earlier)?;
