@@ -156,7 +156,8 @@ impl SavingRule {
         } else {
             None
         };
-        let steers_workflow = has_ending(path, ".yaml .yml") || replaces.iter().any(is_code);
+        let replaces_code = replaces.iter().any(is_code);
+        let steers_workflow = has_ending(path, ".yaml .yml") || replaces_code;
         let is_disputed = parts().any(|part| self.versions.get(&Digest::of(part.as_bytes())) == Some(&None));
         let saved_path = if is_disputed { in_folder } else { path.to_owned() };
         FileChange {
@@ -168,7 +169,8 @@ impl SavingRule {
             declared: covering.iter().any(|pattern| pattern.starts_with('.') || !path.starts_with('.')),
             guarded: named != path && (has_ending(path, SCRIPTS) || (self.is_strict && steers_workflow)),
             replaces,
-            output: TaskOutput::new(entry, saved_path),
+            // An executable that has lost its mode can still be run with `sh`.
+            output: TaskOutput { code: replaces_code || is_code(&entry), entry, saved_path },
         }
     }
 }
@@ -185,6 +187,15 @@ mod tests {
         let is_refused = |path: &str| rule.decide(0, "0", file(path), &[]).refusal.is_some();
         assert_eq!(["uv.toml", "results/HEAD", "data/CACHEDIR.TAG", "data/conda-meta/a"].map(is_refused), [true; 4]);
         assert_eq!(["results/AHEAD", "build/CACHEDIR.TAG"].map(is_refused), [false; 2]);
+    }
+
+    #[test]
+    fn replacement_of_an_executable_is_code_whatever_its_mode() {
+        let file = |path: &str| FileEntry::from(TreeEntry::of_blob(path.into(), Digest::default(), 1));
+        let mut rule = SavingRule::default();
+        rule.add_replaceable(FileEntry { executable: true, ..file("configure") });
+        rule.add_replaceable(file("data"));
+        assert_eq!(["configure", "data"].map(|path| rule.decide(0, "0", file(path), &[]).output.code), [true, false]);
     }
 
     #[test]

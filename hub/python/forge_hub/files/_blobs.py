@@ -255,7 +255,7 @@ def save(transport: Transport, path: str, digest: str, target: Path, contents: b
     try:
         # Resume only from this user's own file, because another user can predict its name.
         with suppress(FileNotFoundError):
-            if kept.lstat().st_uid == partial.stat().st_uid and not kept.is_symlink():
+            if kept.lstat().st_uid == partial.stat().st_uid and kept.is_file() and not kept.is_symlink():
                 kept.replace(partial)
         with partial.open("r+b") as file:
             if contents is not None and digest_of(contents) == digest:

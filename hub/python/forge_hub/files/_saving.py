@@ -104,8 +104,21 @@ def parents(path: str) -> Iterator[str]:
 
 def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = ()) -> Summary:
     """Create or replace these paths. A link has to lead to one of them, or to one that was `sent`."""
-    groups: dict[object, list[Entry]] = {}
     summary = Summary(set(), set())
+    try:
+        _write_files(transport, folder, entries, summary)
+        _write_links(folder, entries, sent)
+    except BaseException:
+        # A machine can make a save fail once its code has been written.
+        written = {path for path in summary.code | summary.replaced if has(folder / path, entries[path])}
+        Summary(summary.code & written, summary.replaced & written).print()
+        raise
+    return summary
+
+
+def _write_files(transport: Transport, folder: Path, entries: Mapping[str, Entry], summary: Summary) -> None:
+    """Create the files and folders among some entries. Each entry is added to the `summary` before it is written."""
+    groups: dict[object, list[Entry]] = {}
     for path, entry in entries.items():
         target = prepare(folder, path)
         is_present = has(target, entry)
@@ -123,6 +136,9 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
             group = (entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target
             groups.setdefault(group, []).append({**entry, "path": path})
     _blobs.in_parallel(lambda group: _download(transport, folder, group), list(groups.values()))
+
+
+def _write_links(folder: Path, entries: Mapping[str, Entry], sent: Iterable[str]) -> None:
     known = {each for path in (*entries, *sent) for each in (path, *parents(path))}
     for path, entry in entries.items():
         if entry["type"] != "link":
@@ -133,7 +149,6 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
         link = prepare(folder, path)
         link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
-    return summary
 
 
 def target_of(path: str, link: Entry) -> str:

@@ -103,18 +103,27 @@ impl Tally {
     }
 
     /// Names what has been replaced, and all of the code, so that a machine cannot hide one file among many.
-    pub fn report(&self) {
+    pub fn report(&mut self) {
         if !self.replaced.is_empty() {
             output::tell(&format!("replaced {}", output::list_paths(&self.replaced, 0)));
         }
         if !self.code.is_empty() {
             output::tell(&format!("new or changed code: {}", output::quote_paths(&self.code)));
         }
+        self.replaced.clear();
+        self.code.clear();
     }
 
     pub fn count(&mut self, identity: (u64, u64), bytes: u64) {
         if self.saved.insert(identity) {
             self.bytes += bytes;
         }
+    }
+}
+
+impl Drop for Tally {
+    /// Reports on a save that has failed midway, which a machine can bring about.
+    fn drop(&mut self) {
+        self.report();
     }
 }

@@ -26,7 +26,9 @@ impl Save {
     /// Saves entries whose contents `url` serves one after another.
     pub async fn download_tree(&self, session: &Session, url: &str, entries: Vec<FileEntry>) -> Result<(), Failure> {
         let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
-        let files = Vec::from_iter(files.into_iter().map(|entry| TaskOutput::new(entry.clone(), entry.path)));
+        // These are a task's inputs, so their code is no machine's work, and is not reported.
+        let as_output = |entry: FileEntry| TaskOutput { saved_path: entry.path.clone(), code: false, entry };
+        let files = Vec::from_iter(files.into_iter().map(as_output));
         let files = Vec::from_iter(&files);
         // `download` returns the files that it could not save, because it stopped at a lost one.
         for file in self.download(session, (url, 0), &files, &|file: &TaskOutput| admit(&file.entry)).await? {
