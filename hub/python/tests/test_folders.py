@@ -52,6 +52,10 @@ def test_python_warns_once_of_discarded_files(hub, way):
     assert len(caught) == 1
 
 
+def test_outputs_that_stay_on_the_hub_get_one_line(lab):
+    assert lab.sh("forge run --each n=1,2 --output 'o{n}' -- touch 'o{n}' 2>&1").count("--save DIR") == 1
+
+
 def test_pipe_that_is_not_sent_gets_one_line(lab):
     for writer in ("seq 5", "(sleep 1; seq 5 || true)"):
         assert lab.sh(f"set +o pipefail; {writer} | forge run -- wc -l 2>&1").count("`--stdin`") == 1

@@ -42,6 +42,8 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
                 // `forge run` saves by itself, so even a script's log has to say that this command does not.
                 let command = format!("forge job result {} --save .", job.id);
                 output::note(format, &format!("to get its files, go to the working directory and run `{command}`"));
+            } else if has_outputs(job) && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
+                output::note(format, &how_to_download(job));
             } else {
                 hint_at_outputs(format, job);
             }
@@ -138,7 +140,7 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
 
 fn hint_at_outputs(format: Format, job: &Job) {
     if has_outputs(job) && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
-        output::hint(format, &format!("download the output files with `forge job result {} --save DIR`", job.id));
+        output::hint(format, &how_to_download(job));
     }
     if job.kind == forge_adapters::python::KIND && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(
@@ -146,6 +148,10 @@ fn hint_at_outputs(format: Format, job: &Job) {
             &format!("get the values in Python with `forge_hub.Client().job(\"{}\").result()`", job.id),
         );
     }
+}
+
+fn how_to_download(job: &Job) -> String {
+    format!("download the output files with `forge job result {} --save DIR`", job.id)
 }
 
 fn has_outputs(job: &Job) -> bool {
