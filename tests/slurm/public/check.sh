@@ -23,7 +23,8 @@ fi
     PATH=$PWD:$PATH; rm -rf ~/.config/forge
     started() { timeout 120 sh -c "until grep -qs ready $1; do sleep 1; done"; }
     forge hub start --data hub --listen 127.0.0.1:0 -o json > hub.out 2> hub.log & started hub.out
-    sh -c "$(forge invite --agent) --data agent --in-place --cpus 16 --memory 64000MiB" > agent.out 2> agent.log &
+    sh -c "$(forge invite --agent) --data agent --in-place --cpus 16 --memory 64000MiB --gpu a100:2:80GiB" \
+        > agent.out 2> agent.log &
     started agent.out'
 "${clean[@]}" "${record[@]}" forge.json --bin . --idle 'forge job wait last; ! forge jobs | grep -Eq "queued|running"'
 cp forge.json "$corpus"

@@ -11,6 +11,8 @@ use forge_adapters::command::VALUES_MAX;
 use forge_event::limits::TIME_LIMIT_MS_MAX;
 use std::collections::BTreeSet;
 
+/// The longest time limit that a task can have.
+pub const TIME_SECONDS_MAX: u64 = TIME_LIMIT_MS_MAX / 1000;
 /// Options that do not change what a script computes, as `NAME` or `NAME/LETTER`. Each takes a value.
 const IGNORED_OPTIONS: &str = "account/A clusters/M comment constraint/C distribution/m exclude/x gres-flags hint \
     kill-on-invalid-dep licenses/L mail-type mail-user nodelist/w ntasks-per-core partition/p qos/q reservation \
@@ -215,7 +217,7 @@ fn seconds(text: &str) -> Result<u64, &'static str> {
         // Slurm rounds up to whole minutes.
         Err(_) => time::duration(text)?.as_secs().div_ceil(60),
     };
-    Ok(if minutes == 0 { TIME_LIMIT_MS_MAX / 1000 } else { minutes.saturating_mul(60) })
+    Ok(if minutes == 0 { TIME_SECONDS_MAX } else { minutes.saturating_mul(60) })
 }
 
 /// Parses a size, whose units are binary, and in which a bare number means MiB.

@@ -13,7 +13,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER};
 use crate::terminal::output::{self, join, shell_word};
 use clap::{Args, Command, FromArgMatches};
-use directives::Directives;
+use directives::{Directives, TIME_SECONDS_MAX};
 use forge_api::job::{Job, JobState};
 use forge_api::task::{Task, TaskState};
 use forge_client::{Body, Request};
@@ -59,6 +59,9 @@ pub async fn run(session: &Session, sbatch: &Sbatch) -> CommandResult {
             format,
             &format!("these directives have no effect here: {}", directives.without_effect.join(", ")),
         );
+    }
+    if directives.time_seconds.is_some_and(|seconds| seconds > TIME_SECONDS_MAX) {
+        output::warn(&format!("`--time` is lowered to the maximum of {} days", TIME_SECONDS_MAX / 86_400));
     }
     if !options.in_place || options.dry_run || options.add_to.is_some() {
         return super::run(session, &options).await;

@@ -20,6 +20,7 @@ fn directives_have_slurms_units_and_spellings() {
         ("-t 90 # it's enough", "--time-limit=5400s"),
         ("--time=1-12", "--time-limit=129600s"),
         ("--time=UNLIMITED", "--time-limit=2592000s"),
+        ("--time=770:00:00", "--time-limit=2592000s"),
         ("--mem 4gb --tmp=1T", "--memory=4096MiB --disk=1048576MiB"),
         ("--mem-per-cpu=500 -c4", "--cpus=4 --memory=2000MiB"),
         ("--ntasks-per-node=3 -c2 --mem-per-cpu=1G", "--cpus=6 --memory=6144MiB"),

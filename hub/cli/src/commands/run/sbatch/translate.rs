@@ -1,6 +1,6 @@
 //! Turns Slurm's options into those of `forge run`. What depends on the job's ID is left to `launch.sh`, in the task.
 
-use super::directives::{Array, Directives};
+use super::directives::{Array, Directives, TIME_SECONDS_MAX};
 use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
@@ -165,7 +165,7 @@ fn check_single_node(directives: &Directives) -> Result<(), Failure> {
 fn resource_options(directives: &Directives) -> Vec<String> {
     let mut options = Vec::new();
     if let Some(seconds) = directives.time_seconds {
-        options.push(format!("--time-limit={seconds}s"));
+        options.push(format!("--time-limit={}s", seconds.min(TIME_SECONDS_MAX)));
     }
     let process_count = directives.ntasks.or(directives.ntasks_per_node);
     let cpus = process_count.unwrap_or(1).saturating_mul(directives.cpus_per_task.unwrap_or(1));
