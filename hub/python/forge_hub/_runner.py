@@ -200,7 +200,7 @@ class Runner:
             raise ValueError("maxtasksperchild must be a positive int or None")
         caller = self._caller("executor")
         executor = Executor(caller, processes, initializer, tuple(initargs), maxtasksperchild)
-        return Pool(executor, has_own_inputs=any(map(callable, caller.inputs)))
+        return Pool(executor, has_per_call_files=any(map(callable, caller.inputs)))
 
     def run(
         self,

@@ -134,6 +134,38 @@ def test_initializers_model_survives_a_sweep(session: Session) -> None:
     """)
 
 
+def test_initializers_work_survives_other_globals_that_share_its_objects(session: Session) -> None:
+    session.run("""
+        limits = {"size": 1}
+        state = {"limits": limits, "models": []}
+        alias = state
+        models = state["models"]
+        holder = [state]
+        def load(): state["models"].append(limits["size"])
+        calls = [lambda: state["models"], lambda: alias["models"], lambda: models, lambda: holder[0]["models"]]
+        with hub.executor(1, initializer=load) as warm:
+            assert [warm.submit(call).result() for call in calls * 2] == [[1]] * 8
+            assert warm.submit(lambda: alias is state and state["limits"] is limits).result()
+            models.append("the client's")
+            assert [warm.submit(call).result() for call in calls] == [["the client's"]] * 4
+            def are_shared(): return alias is state and state["models"] is models
+            models.clear()
+            assert warm.submit(are_shared).result()
+            alias = state = {"limits": limits, "models": (models := [])}
+            assert warm.submit(are_shared).result()
+    """)
+
+
+def test_globals_that_share_an_instance_with_slots_share_it_on_the_worker(session: Session) -> None:
+    session.run("""
+        class Node:
+            __slots__ = ("value",)
+        root = Node()
+        nodes = [root]
+        assert hub.submit(lambda: nodes[0] is root).result()
+    """)
+
+
 def test_cache_lasts_until_the_script_changes(session: Session) -> None:
     session.run("""
         @functools.cache
@@ -383,6 +415,19 @@ def test_value_that_an_import_does_not_reproduce_is_named_or_sent(session: Sessi
         import parsed
         hub.submit(lambda: parsed.OPTIONS).result()
         assert "`parsed.OPTIONS`" in str(warned[-1].message)
+        write("configured.py", '''
+            import os
+            class Settings:
+                def __init__(self): self.seeds = {os.getpid()}
+            settings = Settings()
+            class Proxy:
+                __slots__ = ()
+                def __getattr__(self, name): raise KeyError(name)
+            proxy = Proxy()
+        ''')
+        from configured import settings
+        hub.submit(lambda: settings.seeds).result()
+        assert "`configured.settings`" in str(warned[-1].message)
         import unstable
         warned.clear()
         hub.map(lambda _: unstable.PID, range(4))

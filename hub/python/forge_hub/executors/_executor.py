@@ -79,7 +79,7 @@ class Executor(concurrent.futures.Executor):
             unsent: Iterator[Future[Any]] = (self.submit(fn, *args) for args in calls)
         else:
             unsent = submit_chunks(self, fn, calls, chunksize)
-        with reading(*iterables):
+        with sharing_one_snapshot(*iterables):
             futures = deque(itertools.islice(unsent, buffersize))
         values = _results(futures, unsent, deadline)
         return values if chunksize == 1 else (value for chunk in values for value in chunk)
@@ -116,11 +116,11 @@ def submit_chunks(
         raise ValueError("calls with their own input files need chunksize=1")
     name = name_of(function)
     chunks = iter(lambda: list(itertools.islice(calls, size)), [])
-    return (queue.submit(name, _remote.call_each, (function, chunk), {}, seen=(chunk[0], {})) for chunk in chunks)
+    return (queue.submit(name, _remote.call_each, (function, chunk), {}, as_given=(chunk[0], {})) for chunk in chunks)
 
 
-def reading(*iterables: Iterable[Any]) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the calls for these items share one snapshot, if no variable can change meanwhile."""
+def sharing_one_snapshot(*iterables: Iterable[Any]) -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the user's variables are pickled only once, unless iterating could change them."""
     return contextlib.nullcontext() if any(map(may_run_code, iterables)) else one_submission()
 
 

@@ -61,10 +61,13 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return max(2, self._concurrency + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        """Start a queue for one `Parallel`, whose keywords are the `options`, and return its number of workers."""
         for name, defaults in _MAPPING_DEFAULTS.items():
             if options.pop(name, None) not in defaults:
                 warnings.warn(f"`{name}` has no effect, because each call gets a copy of its arrays", ForgeWarning, 4)
-        self._client, self.parallel, self._concurrency = options.pop("client", self._client), parallel, None
+        self._client = options.pop("client", self._client)
+        self.parallel = parallel
+        self._concurrency = None
         self._options = self.backend_kwargs | {name: value for name, value in options.items() if name not in _GENERAL}
         self._n_jobs = self.effective_n_jobs(n_jobs)
         self._open()
@@ -74,7 +77,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         caller = self._caller()
         options = self._options
         self.terminate()
-        self._workers = CallQueue(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
+        initializer = options.get("initializer")
+        self._workers = CallQueue(caller, self._n_jobs, initializer, options.get("initargs", ()), is_for_joblib=True)
         self._workers.sender.packer.reduce = _memmaps.share if caller.is_on_this_machine else None
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
@@ -114,7 +118,10 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     def abort_everything(self, ensure_ready: bool = True) -> None:
         if self._workers:
             self._workers.abort(BrokenProcessPool("the calls were aborted"))
-        self._open() if ensure_ready else self.terminate()
+        if ensure_ready:
+            self._open()
+        else:
+            self.terminate()
 
 
 def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
@@ -122,15 +129,16 @@ def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
     batch: Future[Any] = Future()
     values: dict[int, list[Any]] = {}
     count = len(futures)
-    first = threading.Lock()
+    # Whichever callback takes this lock settles the batch. It is never released.
+    right_to_settle = threading.Lock()
 
     def note(position: int, future: Future[list[Any]]) -> None:
         try:
             values[position] = future.result()
         except BaseException as error:
-            if first.acquire(blocking=False):
+            if right_to_settle.acquire(blocking=False):
                 batch.set_exception(error)
-        if len(values) == count and first.acquire(blocking=False):
+        if len(values) == count and right_to_settle.acquire(blocking=False):
             batch.set_result([value for at in range(count) for value in values.pop(at)])
 
     for position, future in enumerate(futures):

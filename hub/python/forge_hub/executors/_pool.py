@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import multiprocessing
 import queue
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 from typing import Any, Generic, TypeVar
 
-from ._executor import Executor, may_run_code, reading, submit_chunks
+from ._executor import Executor, may_run_code, sharing_one_snapshot, submit_chunks
 
 T = TypeVar("T")
 Callback = Callable[[Any], object] | None
@@ -101,6 +102,7 @@ class Results(Iterator[T]):
         return chunk
 
     def _next_chunk(self, timeout: float | None) -> Future[list[T]]:
+        """Return the next chunk that `feed` passes on. Their number is known only once `feed` has sent it."""
         while self._read_count != self._chunk_count:
             try:
                 arrival = self._arrivals.get(timeout=timeout)
@@ -119,10 +121,11 @@ class Pool:
     The calls of a chunk form one task, so they share its time limit and fail together.
     """
 
-    def __init__(self, executor: Executor, has_own_inputs: bool) -> None:
+    def __init__(self, executor: Executor, has_per_call_files: bool) -> None:
         self._executor = executor
-        self._has_own_inputs = has_own_inputs
-        self._is_closed = self._is_terminated = False
+        self._has_per_call_files = has_per_call_files
+        self._is_closed = False
+        self._is_terminated = False
         self._unfinished: set[Future[Any]] = set()
         #: The threads that read the iterators of `imap`.
         self._feeders: list[threading.Thread] = []
@@ -180,8 +183,8 @@ class Pool:
         self._check_running()
         calls = [tuple(args) for args in iterable]
         if chunksize is None or not calls:
-            chunksize = 1 if self._has_own_inputs else max(1, len(calls) // max(CHUNKS_MIN, 4 * self._processes))
-        with reading(calls):
+            chunksize = self._default_chunksize(len(calls))
+        with sharing_one_snapshot(calls):
             chunks = list(self._submit(func, iter(calls), chunksize))
         return self._result_of(_concatenated(chunks), callback, error_callback)
 
@@ -222,6 +225,12 @@ class Pool:
     def __exit__(self, *_: object) -> None:
         self.terminate()
 
+    def _default_chunksize(self, call_count: int) -> int:
+        if self._has_per_call_files:
+            # Input files belong to a task, and so to a whole chunk.
+            return 1
+        return max(1, call_count // max(CHUNKS_MIN, 4 * self._processes))
+
     def _check_running(self) -> None:
         if self._is_closed:
             raise ValueError("Pool not running")
@@ -237,12 +246,14 @@ class Pool:
         return map(self._track, submit_chunks(self._executor, func, calls, chunksize))
 
     def _imap(self, func: Callable[..., T], iterable: Iterable[Any], chunksize: int, is_ordered: bool) -> Results[T]:
+        """Submit a short collection at once, and read any other iterable in a thread that waits for the workers."""
         self._check_running()
+        # A chunk is submitted when this iterator reaches it.
         chunks = self._submit(func, zip(iterable), chunksize)
         results = Results[T](is_ordered)
         window = self._processes + AHEAD_MAX
         if isinstance(iterable, Sized) and not may_run_code(iterable) and len(iterable) <= window * chunksize:
-            with reading(iterable):
+            with sharing_one_snapshot(iterable):
                 results.feed(chunks)
         else:
             # The items may be endless, or wait for earlier values.
@@ -256,12 +267,13 @@ class Pool:
         result: Future[T] = Future()
 
         def finish(done: Future[T]) -> None:
-            try:
-                outcome: Any = done.result()
-            except BaseException as error:
-                notify, settle, outcome = error_callback, result.set_exception, error
+            error = CancelledError() if done.cancelled() else done.exception()
+            if error is None:
+                notify_and_settle(callback, result.set_result, done.result())
             else:
-                notify, settle = callback, result.set_result  # type: ignore[assignment]
+                notify_and_settle(error_callback, result.set_exception, error)
+
+        def notify_and_settle(notify: Callback, settle: Callable[[Any], None], outcome: Any) -> None:
             try:
                 if notify and not self._is_terminated:
                     notify(outcome)
@@ -284,18 +296,21 @@ def _throttled(futures: Iterator[Future[T]], unfinished_max: int) -> Iterator[Fu
 def _concatenated(chunks: list[Future[list[T]]]) -> Future[list[T]]:
     """Return a future that has the values of all chunks, or the first exception, once all have finished."""
     whole: Future[list[T]] = Future()
-    # Each chunk takes a ticket, as does this function in case there is none. The last ticket is 0.
-    tickets = list(range(len(chunks) + 1))
+    chunk_count = len(chunks)
+    # Chunks finish on several threads, and this counter is safe without a lock.
+    finished_counts = itertools.count(1)
 
-    def count_down(_: object) -> None:
-        if tickets.pop() == 0:
-            try:
-                whole.set_result([value for chunk in chunks for value in chunk.result()])
-            except BaseException as error:
-                whole.set_exception(error)
-            chunks.clear()
+    def finish_after_the_last(_: object) -> None:
+        if next(finished_counts) < chunk_count:
+            return
+        try:
+            whole.set_result([value for chunk in chunks for value in chunk.result()])
+        except BaseException as error:
+            whole.set_exception(error)
+        chunks.clear()
 
+    if not chunks:
+        whole.set_result([])
     for chunk in chunks:
-        chunk.add_done_callback(count_down)
-    count_down(None)
+        chunk.add_done_callback(finish_after_the_last)
     return whole

@@ -122,7 +122,9 @@ class CallQueue:
         self.caller = caller
         self._max_workers = max_workers
         self._is_for_joblib = is_for_joblib
-        self.size, self._sized_at = max_workers or caller.concurrency(), time.monotonic()
+        #: The number of workers. Without `max_workers`, it follows the size of the cluster.
+        self.size = max_workers or caller.concurrency()
+        self._sized_at = time.monotonic()
         #: Why no call can run any more.
         self.broken: BaseException | None = None
         self._aborted_at = 0.0
@@ -131,6 +133,7 @@ class CallQueue:
         self._packing = threading.RLock()
         # Never complete a future while holding this lock: its callbacks may submit calls.
         self._lock = threading.Condition()
+        #: The calls that can still be cancelled, and the released ones that the hub does not have yet.
         self._waiting: OrderedDict[Future[Any], _Call] = OrderedDict()
         self._unsent: list[_Call] = []
         #: The calls whose arguments include jobs that may not have finished. An open job cannot gain dependencies.
@@ -143,7 +146,9 @@ class CallQueue:
         #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
         self._feeds: list[_Feed] = []
         self._workdir_jobs: list[PythonCore] = []
-        self._is_sending = self._is_closed = False
+        self._is_sending = False
+        self._is_closed = False
+        self._has_started = False
         self._has_sent_all = threading.Event()
         self._origin = calling_line()
         self._threads = [
@@ -168,14 +173,14 @@ class CallQueue:
         return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender.transport.link.delay, 1)
 
     def submit(
-        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], seen: Any = None
+        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], as_given: Any = None
     ) -> Future[Any]:
         """Copy a call and queue it, without using the network. See `Packer.pack`."""
         self._check_accepting()
         future: Future[Any] = Future()
         try:
             with self._packing:
-                packed = self.sender.packer.pack(function, args, kwargs, "the call", seen)
+                packed = self.sender.packer.pack(function, args, kwargs, "the call", as_given)
                 assert isinstance(packed, Packed)
                 if self._initializer:
                     packed.jobs |= self.sender.packer.pack_initializer(self._initializer, packed).jobs
@@ -191,13 +196,14 @@ class CallQueue:
         _active.add(self)
         for thread in self._threads:
             thread.start()
+        self._has_started = True
         # This thread is never joined, because a shutdown should not wait for a keepalive.
         threading.Thread(target=self._keep_alive, name="forge-keepalive", daemon=True).start()
 
     def _enqueue(self, call: _Call) -> None:
         with self._lock:
             self._check_accepting()
-            if self._threads[0].ident is None:
+            if not self._has_started:
                 self._start_threads()
             if call.unfinished_jobs():
                 self._blocked[call.future] = call
@@ -221,10 +227,11 @@ class CallQueue:
             if self.broken is None:
                 self._aborted_at = time.monotonic()
                 self.broken = error
-            futures = [
-                *self._running,
-                *(future for future in (*self._waiting, *self._blocked) if future.set_running_or_notify_cancel()),
-            ]
+            futures = list(self._running)
+            for future in (*self._waiting, *self._blocked):
+                # A future that the user has cancelled stays so.
+                if future.set_running_or_notify_cancel():
+                    futures.append(future)
             self._running.clear()
             self._waiting.clear()
             self._blocked.clear()
@@ -234,7 +241,7 @@ class CallQueue:
 
     def join(self) -> None:
         """Wait for the end of a queue that has been closed or aborted. Ctrl-C aborts it."""
-        if self._threads[0].ident is None or threading.current_thread() in self._threads:
+        if not self._has_started or threading.current_thread() in self._threads:
             return
         try:
             with self._lock:
@@ -244,6 +251,7 @@ class CallQueue:
             self.abort(BrokenProcessPool("the executor was interrupted"))
             raise
         finally:
+            # After an abort, the threads get only a short time to cancel the job.
             for thread in self._threads:
                 thread.join(self._aborted_at + FINISH_SECONDS - time.monotonic() if self.broken else None)
 
@@ -293,11 +301,14 @@ class CallQueue:
     def _complete(self, outcomes: list[tuple[Future[Any], Outcome]]) -> None:
         """Release further calls in place of these, and settle their futures. This empties the list, to free values."""
         with self._lock:
-            outcomes[:] = [each for each in reversed(outcomes) if each[0] in self._running]
+            # An abort may have failed some of the futures already.
+            outcomes[:] = [(future, outcome) for future, outcome in outcomes if future in self._running]
             self._finished_names.extend(self._running.pop(future) for future, _ in outcomes)
             self._finish_times.extend([time.monotonic()] * len(outcomes))
             self._release()
             self._lock.notify_all()
+        # Take them from the end of the list, which is cheap, and yet in their order.
+        outcomes.reverse()
         while outcomes:
             _settle(*outcomes.pop())
 
@@ -309,6 +320,7 @@ class CallQueue:
             self.abort(error)
 
     def _send_all(self) -> None:
+        """Run the sending thread: wait for the jobs in `after`, send calls until the queue ends, and clean up."""
         try:
             for job in _options.as_list(self.caller.options.get("after", ())):
                 self._look_up(getattr(job, "id", job)).wait(progress=False)
@@ -392,7 +404,7 @@ class CallQueue:
             return
         with self._lock:
             blocked = list(self._blocked.values())
-            gone = set()
+        gone = set()
         for job in {job for call in blocked for job in call.unfinished_jobs()}:
             try:
                 job.status = core_of(self._look_up(job.id)).status
@@ -415,7 +427,10 @@ class CallQueue:
             self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
 
     def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:
-        """Add calls to a job, and return their numbers. Return None if it has been closed or deleted."""
+        """Add calls to a job, and return their numbers. Return None if it has been closed or deleted.
+
+        If it was cancelled or has hit a limit, no new job should take its place, so the queue is aborted.
+        """
         try:
             return self.sender.add(job, name, items)
         except (ConflictError, NotFoundError):
@@ -463,14 +478,19 @@ class CallQueue:
                 feed.watch.live.show([])
 
     def _read_until_end(self) -> None:
+        """Poll the jobs that have unfinished calls, and complete their futures, until the queue has ended."""
         while feeds := self._wait_for_sent_calls():
             wait = REFRESH_SECONDS if len(feeds) == 1 else SHARED_POLL_SECONDS
             for feed in feeds:
                 self._complete(self._pair_with_futures(feed, self._read(feed, wait)))
-            if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
-                with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
-                    self.size = self.caller.concurrency()
-                self._sized_at = time.monotonic()
+            self._resize_if_due()
+
+    def _resize_if_due(self) -> None:
+        """Ask the hub how many calls can run at once, unless the user has set that."""
+        if not self._max_workers and time.monotonic() > self._sized_at + RESIZE_SECONDS:
+            with contextlib.suppress(ForgeError, TimeoutError), _waiting.without_retries():
+                self.size = self.caller.concurrency()
+            self._sized_at = time.monotonic()
 
     def _read(self, feed: _Feed, wait: float) -> list[Outcome]:
         """Return a job's next outcomes. If it has been deleted, only its own calls fail."""

@@ -6,6 +6,7 @@ import base64
 import copy
 import functools
 import json
+import math
 import os
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -57,9 +58,11 @@ class Caller:
             host = None
             pins_packages = False
         self.transport = transport
+        #: Set if the workers share this process's disk and interpreter. Otherwise they get copies, in a sandbox.
         self.host = host
         #: The `in_place` of an earlier job that this caller continues.
         self.in_place: Mapping[str, Any] | None = None
+        #: The options that go to the hub. Those that this side applies are moved into attributes.
         self.options = {name: value for name, value in options.items() if value is not None}
         self.batch_size: int | None = self.options.pop("batch_size", None)
         self.send = _options.as_list(self.options.pop("send", ()))
@@ -74,6 +77,7 @@ class Caller:
             name: [output_path(self.folder(), path) for path in listed(self.options.pop(name, None))]
             for name in ("outputs", "optional_outputs")
         }
+        #: Whether agents install the versions of packages that this process has.
         self.pin = pins_packages
         self.packages: list[str] | None = None
         self.use_packages(self.options.pop("packages", None))
@@ -119,7 +123,7 @@ class Caller:
 
     def concurrency(self) -> int:
         """Return how many calls with these options the cluster can run at once, or 1 if none."""
-        # An index with one item, followed by a pickle of None.
+        # Have the hub plan a job with one empty call. Its items are an index, followed by a pickle of None.
         nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
         spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
         plan = self.transport.json(
@@ -150,11 +154,11 @@ class Caller:
         name = name_of(function)
         sender = Sender(self, self.transport)
         items = sender.packer.pack_map(function, iterables)
-        batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
+        batch_size = min(math.ceil(len(items) / BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, items, batch_size) if items else None
 
     def continuing(self, first: Mapping[str, Any]) -> Caller:
-        """Return a caller for further calls of the job whose spec is `first`."""
+        """Return a caller for further calls of the job whose spec is `first`. They run where and as its calls did."""
         # Other jobs share this caller, and must not inherit from this one.
         caller = copy.copy(self)
         if first.get("image") or first.get("conda"):
@@ -171,12 +175,14 @@ class Caller:
 
     def add(self, job: PythonCore, function: Any, iterables: Sequence[Iterable[Any]]) -> range:
         """Add a map to an open job, with the packages of its first calls, and return the numbers of the new ones."""
-        first = (job.status.get("request") or job.fetch_status()["request"])["spec"]
+        request = job.status.get("request") or job.fetch_status()["request"]
+        first = request["spec"]
         caller = self.continuing(first)
         name = name_of(function)
         sender = Sender(caller, self.transport.waiting())
         sender.fields |= {name: first.get(name) for name in ("packages", "wheels")}
         if job.is_attached and first.get("modules"):
+            # Another process has submitted the job, so the calls get the inputs that it has uploaded.
             sender.inputs.keep(job.transport, first)
         items = sender.packer.pack_map(function, iterables)
         job.imported |= sender.imported
@@ -259,50 +265,78 @@ class Sender:
         if self._setup and (self._setup.epoch, self._setup.imported) == (epoch, imported):
             return self._setup
         caller = self._caller
+        # Workers are shared only between jobs with equal contexts, so a pool or a reload gets its own.
         context: dict[str, Any] = self.packer.inherited | {"pool": self.pool, "reloads": epoch.number}
         if caller.host and not caller.pin:
-            found = _environment.minimal()
+            environment = _environment.minimal()
             context |= caller.host.modules(imported, context["path"])
             # These workers read the files later, when any of them may have been edited.
             sources = epoch.sources(imported, only_edited=False)
         else:
             requirements = caller.packages or ()
-            found = _environment.capture(
+            environment = _environment.capture(
                 imported, pin=caller.pin, requirements=requirements, loaded=epoch.sources_by_path
             )
             context["path"] = []
             sources = epoch.sources(imported, only_edited=True)
-        fields = self._upload_files(found, context) | self._package_fields(found)
+        fields = self._upload_files(environment, context) | self._package_fields(environment)
         packed_sources = Pickler(Spool(), set()).pack(sources, "the source") if sources else None
         self._setup = _Setup(epoch, imported, fields, packed_sources)
         return self._setup
 
-    def _upload_files(self, found: Environment, context: dict[str, Any]) -> dict[str, Any]:
-        """Upload all files of a worker, with the `context` that it adopts, and return their fields of a spec."""
-        place = self.workdir_place or mirrored(str(self._folder))
-        volumes = [volume.partition(":")[0] for volume in listed(self._caller.options.get("volumes"))]
-        context = context | {"import_path": found.import_path, "outputs": self.inputs.outputs}
+    def _upload_files(self, environment: Environment, context: dict[str, Any]) -> dict[str, Any]:
+        """Upload the project, the inputs and the `context` that a worker adopts, and return their fields of a spec."""
         fields: dict[str, Any] = {}
-        if not self._caller.host:
-            client = found.client_paths({str(self._folder): place} if self.workdir_place else {})
-            if found.venv and "packages" not in self.fields:
-                client["venv"] = found.venv
-            fields = {"cwd": place, "client": client}
-            context |= {"roots": found.roots, "separator": os.sep, "has_volumes": bool(volumes)}
-            context |= {"place": place, "folders": client["folders"]}
+        context = context | {"import_path": environment.import_path, "outputs": self.inputs.outputs}
+        is_sandboxed = self._caller.host is None
+        if is_sandboxed:
+            fields = {"cwd": self._place(), "client": self._describe_client(environment)}
+            context |= self._describe_copies(environment, fields["client"])
+
         if self._uploaded is None:
             self._uploaded = self.inputs.upload(self.transport)
-        modules = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
-        entries = found.entries(place, self.inputs, self._uploaded, bool(self.workdir_place), volumes)
-        fields["modules"] = self._shipper.manifest(modules, entries, found.blobs(entries))
+        has_workdir = bool(self.workdir_place)
+        entries = environment.entries(self._place(), self.inputs, self._uploaded, has_workdir, self._volumes())
+        own_files = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
+        fields["modules"] = self._shipper.manifest(own_files, entries, environment.blobs(entries))
         fields["placeholders"] = any(entry.get("type") == "placeholder" for entry in entries)
         return fields
 
-    def _package_fields(self, found: Environment) -> dict[str, Any]:
+    def _place(self) -> str:
+        """Return the path, among the job's files, of the copy of the folder in which calls start."""
+        return self.workdir_place or mirrored(str(self._folder))
+
+    def _volumes(self) -> list[str]:
+        return [volume.partition(":")[0] for volume in listed(self._caller.options.get("volumes"))]
+
+    def _describe_client(self, environment: Environment) -> dict[str, Any]:
+        """Return the `client` of a spec: the paths that the copies have here, and the virtual environment."""
+        client = environment.client_paths({str(self._folder): self.workdir_place} if self.workdir_place else {})
+        if environment.venv and not self._has_earlier_packages():
+            client["venv"] = environment.venv
+        return client
+
+    def _describe_copies(self, environment: Environment, client: dict[str, Any]) -> dict[str, Any]:
+        """Return the part of a worker's context with which it translates this machine's paths into its own."""
+        return {
+            "roots": environment.roots,
+            "separator": os.sep,
+            "has_volumes": bool(self._volumes()),
+            "place": self._place(),
+            "folders": client["folders"],
+        }
+
+    def _has_earlier_packages(self) -> bool:
+        """Return whether these calls are added to a job whose first calls have decided what is installed."""
+        return "packages" in self.fields
+
+    def _package_fields(self, environment: Environment) -> dict[str, Any]:
         """Return the fields of a spec that say what an agent installs."""
-        if found.is_unresolved and "packages" not in self.fields:
-            return _program.resolve_packages(self.transport, found.packages, _environment.python_version())
-        return {"packages": found.packages} if self._caller.packages is not None or found.packages else {}
+        if environment.is_unresolved and not self._has_earlier_packages():
+            return _program.resolve_packages(self.transport, environment.packages, _environment.python_version())
+        if self._caller.packages is not None or environment.packages:
+            return {"packages": environment.packages}
+        return {}
 
     def start(self, name: str, items: Sequence[Item], batch_size: int, **overrides: Any) -> PythonJob[Any]:
         """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
@@ -310,14 +344,13 @@ class Sender:
         if caller.batch_size is not None:
             batch_size = caller.batch_size
         elif self.workdir_place or self.inputs.outputs:
+            # Files are collected for each task, so each call needs a task of its own.
             batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
             options = {"name": name} | caller.options | {"env": self.env} | overrides
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
-            # An argument has to succeed, even if `after_any` names it too.
-            after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
-            body["after"] = list({each["job"]: each for each in after}.values())
+            body["after"] = with_argument_jobs(body.get("after", ()), spec)
             return self.transport.json("POST", "/v1/jobs", body=body)
 
         return self._handle(self.post(submit, name, items), len(items))
@@ -350,6 +383,7 @@ class Sender:
 
         def append(spec: dict[str, Any]) -> Any:
             body = _options.place({"spec": spec}, {"env": self.env})
+            # `first` makes the request safe to repeat. If another client has taken that number, the hub names the next.
             body |= {"first": job.next_task, "nonce": os.urandom(16).hex()}
             conflict_count = 0
             while True:
@@ -368,8 +402,11 @@ class Sender:
         return tasks
 
     def post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
-        """Upload what some calls need, and pass their spec to `send`."""
-        # A file may have been deleted with the last job that used it. Most likely, that is one of the modules.
+        """Upload what some calls need, and pass their spec to `send`.
+
+        The hub may have deleted a file along with the last job that used it. If it lacks one, this tries again with the
+        modules uploaded afresh, and then with everything.
+        """
         for forget in (self._forget_modules, self.forget_uploads):
             try:
                 return self._post_once(send, name, items)
@@ -392,8 +429,7 @@ class Sender:
     def _upload(self, name: str, items: Sequence[Item]) -> dict[str, Any]:
         """Upload calls of one epoch with all that they need, and return their spec."""
         head = self.packer.head
-        first = head.packed if head else items[0]
-        epoch = first.epoch if isinstance(first, Packed) and first.epoch else _imports.epoch
+        epoch = _epoch_of(head.packed if head else items[0])
         setup = self._set_up(epoch)
         common = {"head": head.packed if head else None, "initializer": self.packer.initializers.get(epoch)}
         spec = self._shipper.calls(
@@ -425,6 +461,18 @@ class Sender:
         self._shipper.forget()
         self._forget_modules()
         self._uploaded = None
+
+
+def _epoch_of(item: Item) -> _imports.Epoch:
+    """Return the imports with which a call was packed. Scalar arguments do not depend on any."""
+    return item.epoch if isinstance(item, Packed) and item.epoch else _imports.epoch
+
+
+def with_argument_jobs(after: Iterable[dict[str, Any]], spec: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Add the jobs that calls take as arguments to a job's dependencies. Those have to succeed, even in `after_any`."""
+    by_job = {dependency["job"]: dependency for dependency in after}
+    by_job |= {job: {"job": job} for job in spec["argument_jobs"]}
+    return list(by_job.values())
 
 
 def name_of(function: Any) -> str:

@@ -73,7 +73,10 @@ def of_scalar_calls(names: Sequence[str], calls: Sequence[tuple[Any, ...]]) -> I
 
 
 def dump(job: Any, value: Any) -> list[Any]:
-    """Pickle a value as the worker's `job` does, and add a caption to a number or to a flat dictionary."""
+    """Return the parts of a value's pickle, followed by a caption if it is a number or a flat dictionary.
+
+    This replaces the method `dump` of the worker's `job`, whose class still has the original.
+    """
     plain = _plain(value)
     caption = b""
     if type(plain) in (int, float):

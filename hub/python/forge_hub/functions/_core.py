@@ -30,10 +30,14 @@ class PythonCore(TaskCore):
         self.next_task: int = status["progress"]["total"]
         #: Whether this process has submitted the job, or has been told to trust its owner.
         self.is_trusted = False
+        #: Whether this process knows the job only by its ID, and not from having submitted it.
         self.is_attached = True
         #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
         self.author = (status.get("owner_id"), status.get("owner"))
-        self.is_pool = self.is_read = self.is_in_place = False
+        #: Whether it serves an executor, all of its values have been read, and its calls run without copies of files.
+        self.is_pool = False
+        self.is_read = False
+        self.is_in_place = False
         self._warnings: set[str] = set()
         self.output: Output | None = Output(self.transport, self.id, not self.is_single)
         self.destination: OutputDestination | None = None
@@ -58,13 +62,14 @@ class PythonCore(TaskCore):
             warn(message)
 
     def hand_over(self, job: PythonCore) -> None:
-        """Give another handle what only this process knows about the job."""
+        """Give another handle, of this job or of its retry, what only this process knows about the job."""
         job.is_trusted = self.is_trusted
         job.caller = self.caller
         job.returns_exceptions = self.returns_exceptions
         job.is_attached = self.is_attached
         job.is_in_place = self.is_in_place
-        job.output = self.output and job.output
+        if self.output is None:
+            job.output = None
         job.author = self.author
         job.destination = self.destination
         job.workdir = self.workdir

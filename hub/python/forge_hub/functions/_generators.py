@@ -67,6 +67,7 @@ def warn_of_copies(values: list[Any], what: str, is_for_one_call: bool) -> None:
         if global_name(generator):
             continue
         if is_for_one_call and generator not in _sent:
+            # One copy is harmless, so wait for a second call with the same generator.
             _sent.append(generator)
             continue
         names = (f"`{name}`" for name, value in list(vars(sys.modules[_code.SCRIPT]).items()) if value is generator)

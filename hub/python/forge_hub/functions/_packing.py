@@ -61,8 +61,7 @@ class Packer:
         """Copy what each worker calls first, unless that has been done for the epoch of this call."""
         epoch = call.epoch if call and call.epoch else _imports.epoch
         if epoch not in self.initializers:
-            packed = CallPickler(Spool(), self._tracker).pack_call(initializer, "the initializer")
-            self.initializers[epoch] = dataclasses.replace(packed, epoch=None)
+            self.initializers[epoch] = CallPickler(Spool(), self._tracker).pack_initializer(initializer)
         return self.initializers[epoch]
 
     def _pickler(self) -> CallPickler:
@@ -75,29 +74,34 @@ class Packer:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         what: str,
-        seen: Any = None,
+        as_given: tuple[tuple[Any, ...], dict[str, Any]] | None = None,
         kept_files: list[Any] | None = None,
     ) -> Item:
         """Return a copy of a call.
 
-        `seen` has the arguments and keywords as the user gave them, if they differ. `kept_files` has the call's own
-        input files from an earlier job.
+        If `function` wraps the user's call, as a chunk or a batch of joblib does, `as_given` has the user's own
+        arguments and keywords. `kept_files` has the call's own input files from an earlier job.
         """
-        seen_args, seen_kwargs = seen or (args, kwargs)
-        # The keywords of a map are bound to its function.
-        bound = function.keywords if self._inputs.selectors and isinstance(function, functools.partial) else {}
-        own_files = kept_files or self._inputs.select(seen_args, bound | seen_kwargs, self.spool)
+        users_args, users_kwargs = as_given or (args, kwargs)
+        own_files = kept_files or self._select_files(function, users_args, users_kwargs)
         if self.head and not own_files and all(map(_is_scalar, args)):
+            # The map's function has been packed, and scalars are sent as they are.
             return args
-        if seen:
-            candidates = [*seen_args, *seen_kwargs.values()]
+        if as_given:
+            values = [*users_args, *users_kwargs.values()]
         else:
             args = tuple(map(self._shared_if_constant, args, itertools.count()))
-            candidates = [function, *args, *kwargs.values()]
-        packed = self._pickle((_likely_shared(candidates), function, args, kwargs), what)
+            values = [function, *args, *kwargs.values()]
+        packed = self._pickle((_likely_shared(values), function, args, kwargs), what)
         packed.files = own_files
         packed.caption = _captions.of_arguments(_captions.parameter_names(function), args, kwargs)
         return packed
+
+    def _select_files(self, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[Any]:
+        """Return the input files that the functions among the option `inputs` choose for one call."""
+        # The keywords of a map are bound to its function.
+        bound = function.keywords if self._inputs.selectors and isinstance(function, functools.partial) else {}
+        return self._inputs.select(args, bound | kwargs, self.spool)
 
     def _pickle(self, call: tuple[Any, ...], what: str) -> Packed:
         pickler = self._pickler()
@@ -112,9 +116,12 @@ class Packer:
         last, ref = self._strings.pop(position, (None, None))
         if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
             return value
-        ref = (ref or Ref(value)) if value is last else None
+        if value is not last:
+            self._strings[position] = (value, None)
+            return value
+        ref = ref or Ref(value)
         self._strings[position] = (value, ref)
-        return ref or value
+        return ref
 
     def pack_head(self, function: Any) -> None:
         """Copy the function that all calls have."""
@@ -140,19 +147,24 @@ class Packer:
 
 
 def _likely_shared(values: list[Any]) -> list[Any]:
-    """Return the long containers, and then the other objects, among some arguments or in short containers of theirs.
+    """Return the objects within some arguments that other calls may have too: long containers, and then the rest.
 
-    A pickle numbers its objects, so these have the same opcodes in several calls only if they come before what varies.
+    They are pickled first. A pickle numbers its objects, so only what precedes the varying arguments has the same bytes
+    in every call, and is uploaded once.
     """
     long = []
     others = []
-    for value in itertools.islice(values, SEARCHED_MAX):  # Breadth first
+    # The list grows while it is read, which searches short containers breadth first.
+    pending = list(values)
+    for value in itertools.islice(pending, SEARCHED_MAX):
+        if _is_scalar(value):
+            continue
         if type(value) not in _CONTAINERS:
-            others += [] if _is_scalar(value) else [value]
+            others.append(value)
         elif len(value) > SEARCHED_MAX:
             long.append(value)
         else:
-            values += value.values() if type(value) is dict else value
+            pending += value.values() if type(value) is dict else value
     return sorted(long, key=len, reverse=True) + others
 
 

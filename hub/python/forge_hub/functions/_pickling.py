@@ -59,6 +59,12 @@ class Packed:
     #: What the table of tasks shows of a call's arguments.
     caption: bytes = b""
 
+    def attach(self, snapshot: Snapshot | None) -> None:
+        """Make this pickle depend on a snapshot, and on the jobs that the snapshot refers to."""
+        self.snapshot = snapshot
+        if snapshot:
+            self.jobs |= snapshot.packed.jobs
+
     def size(self) -> int:
         return sum(
             part.end - part.start if isinstance(part, Span) else len(part) for part in self.stream + self.buffers
@@ -172,6 +178,7 @@ class Pickler(RecordingPickler):
             raise UnpicklableError(f"{what} cannot be pickled: {error}", "unpicklable", [fix]) from error
         packed.stream, packed.buffers = self._writer.take()
         if self._has_generator:
+            # Only a random generator that the user's own objects or functions hold is worth a warning.
             own = [each for _, each in self.memo.copy().values() if _code.is_own(type(each).__module__)]
             _generators.warn_of_copies([*own, *self._copied, value], what, self.is_for_one_call)
         return packed
@@ -286,13 +293,19 @@ class Pickler(RecordingPickler):
         if home and home != _code.SCRIPT and _code.needs_its_module(function):
             return self.reduce_bound(function, home)
         self._note(function, None)
-        make, (code, module, *others), (attributes, slots), *rest = self._dynamic_function_reduce(function)
+        return self._reduce_with_globals(function)
+
+    def _reduce_with_globals(self, function: types.FunctionType) -> Any:
+        """Reduce a function as cloudpickle does, but have project paths in its globals lead to the worker's copy."""
+        reduced = self._dynamic_function_reduce(function)
+        _make, (_code_object, module_names, *_), (_attributes, slots), *_ = reduced
         self._copied += [function, *slots["__globals__"].values()]
-        for variables in (module, slots["__globals__"]):
+        # `module_names` has `__file__` and its like.
+        for variables in (module_names, slots["__globals__"]):
             for name, value in variables.items():
                 if type(value) is str:
                     variables[name] = _ProjectPath.of(value) or value
-        return make, (code, module, *others), (attributes, slots), *rest
+        return reduced
 
     def reduce_bound(self, function: types.FunctionType, module: str) -> Any:
         """Reduce a function to a copy whose globals are the worker's variables of `module`."""
@@ -302,7 +315,10 @@ class Pickler(RecordingPickler):
         return _replica.make_function, (function.__code__, module), (attributes, slots), *rest
 
     def _note(self, function: types.FunctionType, module: str | None) -> None:
-        """Record what a function needs, if its globals are the worker's variables of `module` or else its own."""
+        """Record in `uses` and `imported` what a function needs on a worker.
+
+        Its globals there are the variables of `module`. With None, it brings its own copy of them.
+        """
         self.record_imports(function)
         self.uses.imports_dynamically |= _code.imports_dynamically(function.__code__)
         if module == _code.SCRIPT:

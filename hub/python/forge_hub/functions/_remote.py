@@ -64,6 +64,8 @@ _used: deque[set[Hashable]] = deque(maxlen=2)
 #: The file of each mapped buffer, least recently used first.
 _mapped: dict[tuple[str, int, int], str] = {}
 #: What the client has told this worker about its folders and settings. It is the same for all of its jobs.
+#: A *place* is a path relative to `work`, the folder with the job's files. `folder` is the absolute path of the copy of
+#: the client's current folder, and `cwd` is where calls start.
 _context: dict[str, Any] = {}
 #: The job that is running. The functions that pickles call have no other way to reach it.
 _current: Function
@@ -71,14 +73,14 @@ _is_initialized = False
 
 
 def shared(key: str) -> Any:
-    """Return the value of a `Ref`."""
+    """Return the value of a `Ref`. All calls of a worker share it, so its arrays are read-only."""
 
     def load() -> Any:
         loader = Loader()
         value = loader.load_from(_current.settings["shared"][key])
-        array = sys.modules.get("numpy")
+        numpy = sys.modules.get("numpy")
         for each in loader.memo.copy().values():
-            if array and isinstance(each, array.ndarray):
+            if numpy and isinstance(each, numpy.ndarray):
                 each.setflags(write=False)
         return value
 
@@ -98,13 +100,15 @@ def result_of(job: str, is_single: bool) -> Any:
 
 
 def located(path: str) -> str:
-    """Return where this worker finds a path in the client's project."""
+    """Return where this worker finds an absolute path of the client: in the copy of its project, if it is in one."""
     separator = _context.get("separator", "/")
-    for root, copy in _context.get("roots", {}).items():
-        if (path + separator).startswith(root + separator):
-            # A volume may provide the original, which is complete and may be writable.
-            is_mounted = _context["has_volumes"] and os.path.exists(os.path.dirname(path))
-            return path if is_mounted else _path_of(copy) + path[len(root) :].replace(separator, "/")
+    for client_root, copy_place in _context.get("roots", {}).items():
+        if not (path + separator).startswith(client_root + separator):
+            continue
+        # A volume may provide the original, which is complete and may be writable.
+        if _context["has_volumes"] and os.path.exists(os.path.dirname(path)):
+            return path
+        return _path_of(copy_place) + path.removeprefix(client_root).replace(separator, "/")
     return path
 
 
@@ -143,9 +147,13 @@ def call_each(function: Callable[..., Any], chunk: Iterable[tuple[Any, ...]]) ->
     return [function(*args) for args in chunk]
 
 
+def _used_by_this_call() -> set[Hashable]:
+    return _used[-1]
+
+
 def _keep(key: Hashable, load: Callable[[], Any]) -> Any:
     """Return a cached value or `load` it, and note that the current call uses it."""
-    _used[-1].add(key)
+    _used_by_this_call().add(key)
     if key not in _kept:
         _make_room()
         _kept[key] = load()
@@ -153,14 +161,16 @@ def _keep(key: Hashable, load: Callable[[], Any]) -> Any:
 
 
 def _make_room(needed: Iterable[Hashable] = ()) -> None:
-    """If the worker is full, drop what is neither in use nor `needed`."""
+    """If the worker is full, drop the shared values that are neither `needed` nor used by the last two calls."""
     import resource
 
     peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
-    is_full = len(_kept) >= KEPT_MAX or peak_bytes > _current.job.memory_bytes // CACHE_DIVISOR
-    if is_full and not _current.settings["is_pool"]:
-        _replica.current.evict(_current.settings["state"])
-    if is_full and (unused := set(_kept).difference(needed, *_used)):
+    if len(_kept) < KEPT_MAX and peak_bytes <= _current.job.memory_bytes // CACHE_DIVISOR:
+        return
+    # Large variables of earlier jobs go too. A pool's stay, because calls may have changed them.
+    if not _current.settings["is_pool"]:
+        _replica.current.evict(needed=_current.settings["state"])
+    if unused := set(_kept).difference(needed, *_used):
         for old in unused:
             del _kept[old]
         gc.collect()  # A function refers to itself through its globals.
@@ -172,7 +182,15 @@ def _map_shared(part: tuple[str, int, int]) -> mmap.mmap | None:
     return mapping
 
 
+def _size_of(part: Part) -> int:
+    if not isinstance(part, tuple):
+        return len(part)
+    _blob, _offset, size = part
+    return size
+
+
 def _read(part: Part) -> bytearray | mmap.mmap:
+    """Return the bytes of a part, as a buffer that the caller may change."""
     if not isinstance(part, tuple):
         return part if isinstance(part, bytearray) else bytearray(part)
     if mapping := _map_shared(part):
@@ -186,30 +204,32 @@ def _copy(part: Part, file: Any) -> None:
     if not isinstance(part, tuple):
         file.write(part)
         return
-    shutil.copyfileobj(_current.job.open(part[0], part[1], part[1] + part[2]), file, COPY_BYTES)
+    name, offset, size = part
+    shutil.copyfileobj(_current.job.open(name, offset, offset + size), file, COPY_BYTES)
 
 
 def _map(part: Part) -> bytearray | mmap.mmap:
     """Like `_read`, but a large buffer that the agent cannot share is kept in a file for the next calls."""
-    room = min(_current.job.disk_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
-    if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= part[2] <= room:
+    room_bytes = min(_current.job.disk_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
+    if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= _size_of(part) <= room_bytes:
         return _read(part)
     if part not in _mapped and (mapping := _map_shared(part)):
         return mapping
-    _used[-1].add(part)
+    _used_by_this_call().add(part)
     with contextlib.suppress(OSError):
-        if path := _mapped.pop(part, None) or _write_buffer(part, room):
+        # Removing and adding the entry makes it the most recently used.
+        if path := _mapped.pop(part, None) or _write_buffer(part, room_bytes):
             with open(path, "rb") as file:
                 _mapped[part] = path
                 return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
     return _read(part)
 
 
-def _write_buffer(part: tuple[str, int, int], room: int) -> str | None:
+def _write_buffer(part: tuple[str, int, int], room_bytes: int) -> str | None:
     """Write a buffer to a file, in place of older ones, and return its path. Return None if this call needs those."""
-    while len(_mapped) >= MAPPED_MAX or sum(size for *_, size in (part, *_mapped)) > room:
+    while len(_mapped) >= MAPPED_MAX or sum(map(_size_of, (part, *_mapped))) > room_bytes:
         oldest = next(iter(_mapped))
-        if oldest in _used[-1]:
+        if oldest in _used_by_this_call():
             return None
         os.unlink(_mapped.pop(oldest))
     descriptor, path = tempfile.mkstemp(dir=_current.job.scratch, prefix=".forge-")
@@ -227,12 +247,16 @@ class Loader(pickle.Unpickler):
         super().__init__(io.BufferedReader(self._file), buffers=iter(self._buffers.popleft, None))
 
     def load_from(self, envelope: Envelope, read: Callable[[Part], Any] = _read) -> Any:
-        for part in envelope[0]:
+        """Load the next pickle. `read` fetches each of its out-of-band buffers."""
+        stream, buffers = envelope
+        # An unpickler is tied to one file, so each pickle is copied into that, and removed afterwards.
+        for part in stream:
             _copy(part, self._file)
-        self._buffers.extend(map(read, envelope[1]))
+        self._buffers.extend(map(read, buffers))
         self._file.seek(0)
         value = self.load()
-        self._file.truncate(self._file.seek(0))
+        self._file.seek(0)
+        self._file.truncate()
         return value
 
     def find_class(self, module: str, name: str) -> Any:
@@ -240,7 +264,7 @@ class Loader(pickle.Unpickler):
         return _replica.fill_copied_class if name == FILL_CLASS else found
 
     def persistent_load(self, name: Any) -> Any:
-        return located(name) if isinstance(name, str) else _replica.current.dereference(*name)
+        return located(name) if isinstance(name, str) else _replica.current.dereference(name)
 
 
 class _ResultLoader(Loader):
@@ -278,24 +302,34 @@ def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
 
 
 def _adopt_context(work: str) -> None:
-    """Read `_context` from the job's files, and set this worker's paths, folder and settings by it."""
+    """Set this worker up like the client, as the files of its first job in `work` describe it."""
+    _read_context(work)
+    shares_clients_disk = "environ" in _context
+    if shares_clients_disk:
+        _adopt_process(_context)
+    else:
+        # An input may be a module.
+        sys.path.append(_context["folder"])
+    _prepend_import_path([_path_of(place) for place in _context["import_path"]])
+    os.chdir(_context["cwd"])
+    if "settings" in _context:
+        _adopt_settings(_context["settings"])
+
+
+def _read_context(work: str) -> None:
+    """Fill `_context` with what the client has sent, and with the absolute paths that follow from it here."""
     with open(f"{work}/.forge/context.json", "rb") as file:
         _context.update(json.load(file), work=work)
     _context["mounted"] = _mounted_folders(_context.get("folders", []), work)
     _context["folder"] = _path_of(_context.get("place", "."))
     _context.setdefault("cwd", _context["folder"])
-    if "environ" in _context:
-        _adopt_process(_context)
-    else:
-        # An input may be a module.
-        sys.path.append(_context["folder"])
-    if folders := [_path_of(folder) for folder in _context["import_path"]]:
+
+
+def _prepend_import_path(folders: list[str]) -> None:
+    """Have modules imported from these folders first, also by any interpreter that a call starts."""
+    if folders:
         sys.path[:0] = folders
-        # A call may start another interpreter.
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*folders, os.environ.get("PYTHONPATH")]))
-    os.chdir(_context["cwd"])
-    if "settings" in _context:
-        _adopt_settings(_context["settings"])
 
 
 def _adopt_process(client: dict[str, Any]) -> None:
@@ -343,6 +377,7 @@ def _adopt_library_settings() -> None:
     """Configure pandas and scikit-learn once they are imported. A worker's version may lack some of the settings."""
     import warnings
 
+    # A library's settings are removed as they are applied, so that a call's own changes stay.
     settings = _context.get("settings", {})
     if pandas := sys.modules.get("pandas"):
         for name, value in settings.pop("pandas", {}).items():
@@ -362,29 +397,41 @@ class Function:
         global _current
         _current = self
         self.job = job
-        job.dump = lambda value: _captions.dump(job, value)
         self.settings = settings
         #: The function, if its pickle is just a name, so that loading it again would make no copy.
         self._named: Any = None
         #: How many modules had been imported when the client's logging settings were last applied.
         self._module_count = 0
         self._warnings: set[str] = set()
-        if not _context:
+        is_first_job = not _context
+        if is_first_job:
             _adopt_context(job.work)
-        #: The worker repeats a call that finds a name taken in one of these.
+        self._customise(job)
+        self._prepare_imports()
+        if not settings["is_pool"]:
+            # The values of earlier jobs count as unused from now on.
+            _used.clear()
+
+    def _customise(self, job: Any) -> None:
+        """Tell the agent's worker, which runs `job`, how to pickle values and which folders calls write to."""
+        job.dump = lambda value: _captions.dump(job, value)
+        if self.settings["is_pool"]:
+            job.pickler = PoolPickler
+        # The worker repeats a call that finds a name taken in one of these.
         job.own_folders = [job.work, job.scratch, _context["folder"]]
-        for library in settings["libraries"]:
+
+    def _prepare_imports(self) -> None:
+        """Configure the libraries that the calls use, and have the user's modules imported from the client's source."""
+        for library in self.settings["libraries"]:
             with contextlib.suppress(ImportError):
                 __import__(library)
         _adopt_library_settings()
-        if settings["sources"]:
-            _replica.use_sources(Loader().load_from(settings["sources"][0]))
-        if settings["is_pool"]:
-            job.pickler = PoolPickler
-        else:
-            _used.clear()
+        if self.settings["sources"]:
+            envelope, _snapshot = self.settings["sources"]
+            _replica.use_sources(Loader().load_from(envelope))
 
     def __call__(self, item: Any) -> Any:
+        """Run one call. The parts of a list are removed as they are used, so that their memory is freed."""
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
         function, args, kwargs = self._prepare(item)
@@ -436,35 +483,43 @@ class Function:
         """Install the variables of a call, and return its function, arguments and keywords."""
         if self.settings["initializer"] and not _is_initialized:
             self._initialize()
-        # The `Call` of the function that all items of a map share, if this is one.
-        head = self.settings["head"]
-        envelope, snapshot = head if type(item) is tuple else item.pop(0)
-        if snapshot != _replica.current.digest:
-            self._install(snapshot)
-        if self._named and type(item) is tuple:
-            return self._named, item, {}
-        # An item's pickle can refer to objects in the function's pickle, so one loader reads both.
-        loader = Loader()
-        function = head and loader.load_from(head[0], _map)
-        if function is not None and self.settings["is_head_a_name"]:
-            self._named = function
         if type(item) is tuple:
-            return function, item, {}
+            # Scalar arguments need no pickle of their own, so they have the variables of the map's function.
+            _envelope, snapshot = self.settings["head"]
+            self._install(snapshot)
+            return self._named or self._load_map_function(Loader()), item, {}
+        envelope, snapshot = item.pop(0)
+        self._install(snapshot)
+        # An item's pickle can refer to objects in the pickle of the map's function, so one loader reads both.
+        loader = Loader()
+        if self.settings["head"]:
+            self._load_map_function(loader)
         _likely_shared, *call = loader.load_from(envelope, _map)
         return call
 
-    def _install(self, snapshot: str | None, is_initializer: bool = False) -> None:
-        def load(key: str) -> tuple[Any, int]:
-            stream, buffers = envelope = self.settings["state"][key]
-            size = sum(part[2] if isinstance(part, tuple) else len(part) for part in stream + buffers)
-            return Loader().load_from(envelope), size
+    def _load_map_function(self, loader: Loader) -> Any:
+        """Return a fresh copy of the function that all items of a map share."""
+        envelope, _snapshot = self.settings["head"]
+        function = loader.load_from(envelope, _map)
+        if self.settings["is_head_a_name"]:
+            self._named = function
+        return function
 
-        _replica.current.install(snapshot, load, is_initializer)
+    def _install(self, snapshot: str | None) -> None:
+        if snapshot != _replica.current.digest:
+            _replica.current.install(snapshot, self._load_state)
+
+    def _load_state(self, key: str) -> tuple[Any, int, Any]:
+        """See `_replica.Load`."""
+        stream, buffers = self.settings["state"][key]
+        loader = Loader()
+        return loader.load_from((stream, buffers)), sum(map(_size_of, stream + buffers)), loader.memo
 
     def _initialize(self) -> None:
+        """Run the initializer, once in this worker's life. Calls then start in the folder where it has ended."""
         global _is_initialized
         envelope, snapshot = self.settings["initializer"]
-        self._install(snapshot, is_initializer=True)
+        _replica.current.install(snapshot, self._load_state, is_initializer=True)
         initializer = Loader().load_from(envelope)
         self._adopt_logging()
         try:
@@ -476,12 +531,13 @@ class Function:
         _context["cwd"] = os.getcwd()
 
     def _stage(self, cleanup: contextlib.ExitStack, path: str, mode: int, parts: list[Part]) -> None:
-        """Create an input file that only this call has."""
-        target = _context["folder"]
+        """Create an input file that only this call has, and have `cleanup` remove it with its new folders."""
+        folder = _context["folder"]
         for name in path.split("/")[:-1]:
-            if not os.path.isdir(target := f"{target}/{name}"):
-                os.mkdir(target)
-                cleanup.callback(_try, os.rmdir, target)
+            folder = f"{folder}/{name}"
+            if not os.path.isdir(folder):
+                os.mkdir(folder)
+                cleanup.callback(_try, os.rmdir, folder)
         target = f"{_context['folder']}/{path}"
         if os.access(target, os.R_OK) and _has_contents(target, parts):
             return
@@ -503,9 +559,11 @@ def _set_aside(cleanup: contextlib.ExitStack, path: str) -> None:
 
 
 def _has_contents(path: str, parts: list[Part]) -> bool:
+    """Return whether a file consists of exactly these parts."""
     with open(path, "rb") as file:
         for part in parts:
-            _copy(part, expected := io.BytesIO())
+            expected = io.BytesIO()
+            _copy(part, expected)
             if file.read(expected.tell()) != expected.getvalue():
                 return False
         return not file.read(1)
@@ -518,6 +576,7 @@ def _report_open_outputs(work: str) -> None:
             path = os.path.relpath(os.readlink(link), os.path.realpath(work))
             is_output = any(fnmatch.fnmatch(f"{path}/", f"{pattern}/*") for pattern in _context["outputs"])
             is_in_work = not path.startswith(("../", ".forge")) and os.path.isfile(f"{work}/{path}")
+            # The mode of the link tells how the file was opened.
             if is_output and is_in_work and os.lstat(link).st_mode & stat.S_IWUSR:
                 problem = f"the output `{path}` is still open, so what is buffered or written later will be lost"
                 print(f"warning: {problem}; open and close it within each call", file=sys.stderr)

@@ -32,11 +32,13 @@ __tracebackhide__ = True
 OwnerKey = tuple[str, str]
 #: A variable's module or class, and its name.
 Key = tuple[OwnerKey, str]
-#: Unpickles a snapshot or a version, and returns it with the size of its pickle.
-Load = Callable[[str], tuple[Any, int]]
+#: Unpickles a snapshot or a version, and returns it with the size of its pickle and the unpickler's memo.
+Load = Callable[[str], tuple[Any, int, Any]]
 
 #: The version of a variable that does not exist.
 DELETED = "deleted"
+#: The version of a variable that the next snapshot to have it will install again.
+_OUTDATED = ""
 #: The `__dict__` of an enum's member counts as a variable of the enum, with the member's name and this suffix.
 MEMBER_SUFFIX = " (attributes)"
 _SCRIPT: OwnerKey = ("__main__", "")
@@ -93,7 +95,7 @@ def module_of(key: Key) -> str:
     return module
 
 
-def _is_global(key: Key) -> bool:
+def is_global(key: Key) -> bool:
     """Return whether a variable is a global of the script."""
     owner, _ = key
     return owner == _SCRIPT
@@ -104,8 +106,11 @@ def is_imported(key: Key) -> bool:
     return module_of(key) not in ("", "__main__")
 
 
-def plain_hash(value: Any, depth: int = 0) -> str:
-    """Return a hash of the numbers, Booleans, strings and relative paths in a value, or "" if it has none."""
+def plain_hash(value: Any, is_own: Callable[[str], bool], depth: int = 0) -> str:
+    """Return a hash of the numbers, Booleans, strings and relative paths in a value, or "" if it has none.
+
+    It looks into containers, and into the instances of classes whose module `is_own`.
+    """
     kind = type(value)
     text = ""
     if value is None or kind in (bool, int):
@@ -119,17 +124,29 @@ def plain_hash(value: Any, depth: int = 0) -> str:
     elif depth >= PLAIN_DEPTH_MAX:
         return ""
     elif issubclass(kind, (list, tuple)):
-        text = "".join(plain_hash(each, depth + 1) for each in value)
-    elif dataclasses.is_dataclass(kind):
-        text = plain_hash([getattr(value, field.name, None) for field in dataclasses.fields(kind)], depth)
-    elif kind.__name__ in ("Namespace", "SimpleNamespace"):
-        text = plain_hash(getattr(value, "__dict__", {}), depth)
-    elif kind is types.FunctionType:
-        text = plain_hash([*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()], depth)
+        text = "".join(plain_hash(each, is_own, depth + 1) for each in value)
+    elif issubclass(kind, (set, frozenset)):
+        text = "".join(sorted(plain_hash(each, is_own, depth + 1) for each in value))
     elif issubclass(kind, dict):
         # The order of the keys may come from a set.
-        text = "".join(sorted(plain_hash(item, depth) for item in value.items()))
+        text = "".join(sorted(plain_hash(item, is_own, depth) for item in value.items()))
+    elif attributes := _settings_in(value, is_own):
+        text = plain_hash(attributes, is_own, depth)
     return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""
+
+
+def _settings_in(value: Any, is_own: Callable[[str], bool]) -> list[Any] | dict[str, Any]:
+    """Return the attributes of an object that may hold settings, or the defaults of a function."""
+    kind = type(value)
+    if kind is types.FunctionType:
+        return [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
+    if dataclasses.is_dataclass(kind):
+        return [getattr(value, field.name, None) for field in dataclasses.fields(kind)]
+    if kind.__name__ in ("Namespace", "SimpleNamespace") or (is_own(kind.__module__) and not issubclass(kind, type)):
+        # `getattr` could run the user's `__getattr__`.
+        with contextlib.suppress(AttributeError):
+            return dict(object.__getattribute__(value, "__dict__"))
+    return []
 
 
 class _Value:
@@ -138,6 +155,8 @@ class _Value:
     def __init__(self) -> None:
         self.objects: list[Any] = []
         self.size = 0
+        #: For a version of the initializer, all objects in the pickle by position. Other versions may refer to them.
+        self.memo: dict[int, Any] = {}
 
 
 class _History:
@@ -149,10 +168,13 @@ class _History:
 
     def has_changed(self, snapshot: Snapshot) -> bool:
         """Return whether a variable has another version than before, or a function has been defined again."""
-        names = {name for name, _ in self._definitions}
-        is_redefined = any(name in names for name, _ in set(snapshot["definitions"]) - self._definitions)
+        known_names = {name for name, _token in self._definitions}
+        new_definitions = set(snapshot["definitions"]) - self._definitions
+        is_redefined = any(name in known_names for name, _token in new_definitions)
         differs = any(self._versions.get(key, version) != version for key, version in _comparable(snapshot).items())
-        return is_redefined or differs or len(self._versions) + len(self._definitions) > HISTORY_MAX
+        # A full history counts as a change, because it has to be cleared and could then miss one.
+        is_full = len(self._versions) + len(self._definitions) > HISTORY_MAX
+        return is_redefined or differs or is_full
 
     def restart(self) -> None:
         """Forget the versions. The definitions stay, so that two lambdas can take turns without further restarts."""
@@ -166,15 +188,25 @@ class _History:
 
 
 def _comparable(snapshot: Snapshot) -> dict[object, object]:
-    """Return the version of each global, and all versions of each module and class, so that a new variable counts."""
-    found: dict[object, Any] = {owner: {} for owner in (*snapshot["examined"], *snapshot["classes"])}
+    """Return the parts of a snapshot that `_History` compares, each under a key of its own.
+
+    A call names only some of the script's globals, so each of those is a part. A snapshot has all variables of a class,
+    and all changes to a module, so those form one part, which also differs if a variable has been added.
+    """
+    # A module without changes is a part too, so that undoing its last change is noticed.
+    parts: dict[object, Any] = {owner: {} for owner in (*snapshot["examined"], *snapshot["classes"])}
     for key, version in snapshot["versions"].items():
-        owner, _ = key
-        if version and _is_global(key):
-            found[key] = version
-        elif version:
-            found.setdefault(module_of(key) or owner, {})[key] = version
-    return found
+        if version is None:
+            continue  # The client could not pickle it.
+        owner, _name = key
+        if is_global(key):
+            parts[key] = version
+        elif module := module_of(key):
+            parts.setdefault(module, {})[key] = version
+        else:
+            # The owner is a class that the client has sent.
+            parts.setdefault(owner, {})[key] = version
+    return parts
 
 
 class Replica:
@@ -194,7 +226,10 @@ class Replica:
         #: The initializer's variables, which are neither hidden nor reset, because it does not run again.
         self._permanent: set[Key] = set()
         self._permanent_classes: set[OwnerKey] = set()
+        self._permanent_versions: set[str | None] = set()
         self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
+        #: Keeps the versions that others refer to in `_values`, until their own variables have been installed.
+        self._dereferenced: list[_Value] = []
         self._owners: dict[OwnerKey, Any] = {}
         #: The attributes that the definition of each of the script's classes has.
         self._defined: dict[OwnerKey, set[str]] = {}
@@ -202,41 +237,57 @@ class Replica:
 
     def install(self, digest: str | None, load: Load, is_initializer: bool = False) -> None:
         """Make the variables of a snapshot current. A call without one uses none of the user's code."""
+        # If a step fails, no snapshot counts as installed, and so the next call starts again.
         self.digest = None
         self.classes = set()
         self._load = load
         snapshot: Snapshot = load(digest)[0] if digest else _EMPTY
         if is_initializer:
-            self._permanent = set(snapshot["versions"])
-            self._permanent_classes = set(snapshot["classes"])
-        while self._hidden:
-            self._assign(*self._hidden.popitem())
+            self._make_permanent(snapshot)
+
+        # First undo what earlier snapshots and calls have left behind.
+        self._show_hidden_globals()
         if self._history.has_changed(snapshot):
             self._reset_script()
             self._history.restart()
         self._history.add(snapshot)
+
+        # Modules and classes have to exist before their variables can be set.
         self._import(snapshot)
         self.classes = {self.owner(key) for key in snapshot["classes"]}
-        self._undo_absent(snapshot)
+        self._undo_reverted_changes(snapshot)
         self._install_changed(snapshot)
-        self._hide_unnamed(snapshot)
+        self._dereferenced.clear()
+
+        self._hide_other_calls_globals(snapshot)
         self._limit_classes()
         self.digest = digest
+
+    def _make_permanent(self, snapshot: Snapshot) -> None:
+        """Exempt the variables of the initializer's snapshot from being hidden or reset."""
+        self._permanent = set(snapshot["versions"])
+        self._permanent_classes = set(snapshot["classes"])
+        self._permanent_versions = {version for key, version in snapshot["versions"].items() if is_global(key)}
+
+    def _show_hidden_globals(self) -> None:
+        while self._hidden:
+            key, obj = self._hidden.popitem()
+            self._assign(key, obj)
 
     def _reset_script(self) -> None:
         """Discard what calls have done to the variables of the script and of its classes, except the initializer's."""
         for key in self._originals.keys() - self._permanent:
-            if _is_global(key):
+            if is_global(key):
                 self._uninstall(key)
             elif not is_imported(key):
                 # Instances may still use the attribute, so it stays until a snapshot replaces it.
-                self._installed[key] = ("", None)
+                self._installed[key] = (_OUTDATED, None)
         for owner in self._defined.keys() - self._permanent_classes:
             for name in vars(self.owner(owner)).keys() - self._defined[owner]:
                 if (owner, name) not in self._originals:  # A call has created it.
                     self._assign((owner, name), ABSENT)
 
-    def _undo_absent(self, snapshot: Snapshot) -> None:
+    def _undo_reverted_changes(self, snapshot: Snapshot) -> None:
         """Restore the variables of modules and classes that an earlier snapshot has changed, and this one does not."""
         for key in self._installed.keys() - snapshot["versions"].keys():
             owner, _ = key
@@ -244,18 +295,19 @@ class Replica:
                 self._uninstall(key)
 
     def _install_changed(self, snapshot: Snapshot) -> None:
+        """Install each variable whose version in the snapshot is not the installed one."""
         for key, version in snapshot["versions"].items():
             if is_imported(key) and module_of(key) not in sys.modules:
                 continue  # Its import has failed.
-            self._original(key)
+            self._originals.setdefault(key, self._read(key))
             installed_version, _ = self._installed.get(key, (None, None))
             if version and version != installed_version:
                 self._install(key, version, snapshot["positions"].get(key, 0))
 
-    def _hide_unnamed(self, snapshot: Snapshot) -> None:
+    def _hide_other_calls_globals(self, snapshot: Snapshot) -> None:
         """Move the globals that only earlier snapshots had out of the script, since they may be stale."""
         for key in self._installed.keys() - snapshot["versions"].keys() - self._permanent:
-            if _is_global(key) and self._is_clients(key):
+            if is_global(key) and self._is_clients(key):
                 self._hidden[key] = self._read(key)
                 self._assign(key, self._originals[key])
 
@@ -267,15 +319,16 @@ class Replica:
 
     def _install(self, key: Key, version: str, position: int) -> None:
         """Give a variable the object at `position` in the pickle of a version, or delete it."""
-        (_, class_path), _ = key
         if version == DELETED:
             # An initializer may have created a global in a way that the client cannot see.
-            if key in self._installed or not _is_global(key):
+            if key in self._installed or not is_global(key):
                 self._assign(key, ABSENT)
             self._installed[key] = (version, None)
             return
         # Drop the previous value before loading the new one, so that the two need not fit into memory together.
-        self._installed[key] = ("", None)
+        # The attribute of a class stays, because instances may use it meanwhile.
+        self._installed[key] = (_OUTDATED, None)
+        (_, class_path), _ = key
         if not class_path:
             self._assign(key, self._originals[key])
         value = self._value(version)
@@ -294,6 +347,7 @@ class Replica:
         return read_variable(self.owner(owner), name)
 
     def _assign(self, key: Key, obj: Any) -> None:
+        """Set a variable, or delete it if `obj` is `ABSENT`."""
         owner, name = key
         if obj is self._read(key):
             return
@@ -310,45 +364,58 @@ class Replica:
         return self._originals.setdefault(key, self._read(key))
 
     def _value(self, version: str) -> _Value:
+        """Return the objects of a version. It is unpickled unless an installed variable still has it."""
         value = self._values.get(version)
         if value is None:
             value = _Value()
-            value.objects, value.size = self._load(version)
+            value.objects, value.size, memo = self._load(version)
+            if version in self._permanent_versions:
+                # Strings and tuples are never referred to, and may hold the raw bytes from which a model was built.
+                value.memo = {at: obj for at, obj in memo.copy().items() if type(obj) not in (bytes, str, tuple)}
             self._values[version] = value
         return value
 
-    def dereference(self, place: str | OwnerKey, position: Any) -> Any:
-        """Return an object of another version, or of an imported variable, for the pickle that is being loaded."""
-        if not isinstance(place, str):
-            return self._original((place, position))
-        return self._value(place).objects[position]
+    def dereference(self, origin: Any) -> Any:
+        """Return the object at an `Origin` of the client, for the pickle that is being loaded."""
+        match origin:
+            case (str(version), int(position)):
+                value = self._value(version)
+                self._dereferenced.append(value)
+                return value.memo[position]
+        return self._original(origin)
 
     def owner(self, key: OwnerKey) -> Any:
-        """Return a module or a class."""
+        """Return the module or the class that a key stands for. It is looked up only once."""
         if key not in self._owners:
-            module, path = key
-            if not module:
-                self._owners[key] = self._value(path).objects[0]
-                self._defined[key] = set(vars(self._owners[key]))
-            elif not path:
-                self._owners[key] = importlib.import_module(module)
-            else:
-                outer, _, name = path.rpartition(".")
-                self._owners[key] = self._original(((module, outer), name))
+            self._owners[key] = self._look_up_owner(key)
         return self._owners[key]
+
+    def _look_up_owner(self, key: OwnerKey) -> Any:
+        match key:
+            case ("", definition_version):
+                # No import provides this class, so the client has sent its definition.
+                (kind,) = self._value(definition_version).objects
+                self._defined[key] = set(vars(kind))
+                return kind
+            case (module, ""):
+                return importlib.import_module(module)
+            case (module, class_path):
+                # Take the class that the import has defined, even if a snapshot has since assigned another to its name.
+                outer_path, _, name = class_path.rpartition(".")
+                return self._original(((module, outer_path), name))
 
     def _import(self, snapshot: Snapshot) -> None:
         """Import the missing modules with the client's `sys.argv`, and warn of variables that come out differently."""
         if not snapshot["imports"]:
             return
-        (sys.argv, hashes), _ = self._load(snapshot["imports"])
+        sys.argv, hashes = self._load(snapshot["imports"])[0]
         missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if missing:
             self._import_afresh(missing)
         imported = set(filter(sys.modules.__contains__, missing))
         for key, expected in hashes.items():
             if module_of(key) in imported and key not in snapshot["versions"]:
-                self._check_import(key, expected)
+                self._check_import(key, expected, snapshot["modules"])
 
     def _import_afresh(self, names: list[str]) -> None:
         """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
@@ -362,8 +429,9 @@ class Replica:
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
 
-    def _check_import(self, key: Key, expected: str) -> None:
-        if plain_hash(self._read(key)) != expected:
+    def _check_import(self, key: Key, expected: str, own_modules: list[str]) -> None:
+        """Warn if this worker's import has given a variable another `plain_hash` than the client's."""
+        if plain_hash(self._read(key), own_modules.__contains__) != expected:
             (module, class_path), _ = key
             fix = f'to send yours, use `hub.options(send="{module if class_path else label(key)}")`'
             print(f"ForgeWarning: a worker's import gave `{label(key)}` a different value; {fix}", file=sys.stderr)
@@ -483,6 +551,7 @@ class _SourceFinder:
 
 class _SourceLoader(SourceFileLoader):
     def get_code(self, name: str) -> types.CodeType | None:
+        """Compile the client's source if the file differs from it, and have tracebacks show that source."""
         source = _finder.sources[name]
         if source == self.get_data(self.path):
             return super().get_code(name)

@@ -31,6 +31,7 @@ _SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
 def load(job: PythonCore, pickled: bytes | memoryview) -> Any:
     """Unpickle what a call of `job` returned or raised."""
     if job.is_attached:
+        # Another session has submitted the job. Its values get this script's classes, unless one of those differs.
         unpickler = _AttachedUnpickler(pickled)
         effect = "its values keep the job's classes, which `==`, `isinstance` and `except` do not match with yours"
         try:
@@ -43,6 +44,7 @@ def load(job: PythonCore, pickled: bytes | memoryview) -> Any:
                 problem = f"job {job.id} has a class `{min(unpickler.undefined)}` that your script has not defined"
                 job.warn_once("undefined", f"{problem}, so {effect}; define it before you attach to the job")
             return value
+    # Searching a large pickle would cost more than starting an `_Unpickler`.
     if len(pickled) < SHARED_BYTES_MIN and not _SPECIAL_NAMES.search(pickled):
         return pickle.loads(pickled)
     return _Unpickler(io.BufferedReader(_View(pickled))).load()
@@ -97,7 +99,10 @@ class _AttachedUnpickler(_Unpickler):
 
 
 def _look_up_class(looked_up: set[type], undefined: set[str], make: Callable[..., type], *arguments: Any) -> type:
-    """Return the script's class in place of the copy that `make` would return, if it has one of that name."""
+    """Return the script's class in place of the copy that cloudpickle's `make` would return, if it has one.
+
+    Such a class is added to `looked_up`, and the name of one that the script lacks to `undefined`.
+    """
     if make is cloudpickle._make_skeleton_enum:
         _bases, _name, name, members, module, tracking_id, _ = arguments
     else:

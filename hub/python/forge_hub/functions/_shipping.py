@@ -67,10 +67,13 @@ class Shipper:
         state = self._state_of([*common, *own])
         common += state.values()
         refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
+
+        # The large pieces of an item stay within it, unless other items or later calls may have them too.
         may_recur = self._is_open or len(items) == 1
         shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
         places = self._place(_pieces([*common, *refs.values()]) + shared)
 
+        # The settings become the argument of `_remote.Function`.
         settings |= {name: packed and _call(packed, places) for name, packed in named.items()}
         settings["state"] = {key: _envelope(each, places) for key, each in state.items()}
         settings["shared"] = {key: _envelope(each, places) for key, each in refs.items()}
@@ -82,7 +85,10 @@ class Shipper:
         }
 
     def _state_of(self, pickles: Sequence[Packed]) -> dict[str, Packed]:
-        """Return the snapshots of some pickles and the versions in them, by name. Private versions are salted."""
+        """Return the snapshots of some pickles and the versions in them, by name.
+
+        Private versions are salted, and kept in `_private` for `_place` to upload.
+        """
         snapshots = {each.snapshot.packed.digest: each.snapshot for each in pickles if each.snapshot}
         state = {version: value for each in snapshots.values() for version, value in each.values.items()}
         state |= {digest: each.packed for digest, each in snapshots.items()}
@@ -117,16 +123,17 @@ class Shipper:
         alone = []
         packed = []
         for piece in sorted(pieces, key=len, reverse=True):
-            known = self._places.get(piece.digest)
-            if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
-                places[piece.digest] = known
-            elif len(piece) >= OWN_BLOB_BYTES_MIN and len(blobs) < OBJECTS_MAX:
+            uploaded_in, offset = self._places.get(piece.digest, ("", 0))
+            has_room = len(blobs) < OBJECTS_MAX
+            if uploaded_in and (uploaded_in in blobs or has_room):
+                places[piece.digest] = (uploaded_in, offset)
+                blobs.add(uploaded_in)
+            elif len(piece) >= OWN_BLOB_BYTES_MIN and has_room:
                 places[piece.digest] = (piece.digest, 0)
+                blobs.add(piece.digest)
                 alone.append(piece)
             else:
                 packed.append(piece)
-                continue
-            blobs.add(places[piece.digest][0])
         return places, alone, packed
 
     def _pack(self, pieces: Sequence[Piece], is_private: bool) -> Places:
@@ -148,7 +155,11 @@ class Shipper:
     def manifest(
         self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]], packs: Mapping[str, bytes]
     ) -> str:
-        """Upload or claim modules and `packs`, and return the digest of a manifest that adds the entries `inputs`."""
+        """Upload the list of a worker's files, and return its digest.
+
+        It has the `modules`, given with their contents, and the entries `inputs`, whose contents are uploaded already
+        or are in `packs`. A blob that the hub has is only *claimed*, which keeps it until the job is submitted.
+        """
         # The context differs between executors, which should not make them upload all modules again.
         code, code_entries = _inputs.build_pack({path: text for path, text in modules.items() if path != CONTEXT_PATH})
         context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
@@ -180,6 +191,7 @@ class _Salted(NamedTuple):
 
 
 def _salted(packed: Packed, salt: bytes) -> _Salted:
+    """Copy the salt and all parts of a pickle into one file, and describe the pickle by its spans in that."""
     file = File()
     file.write(salt)
     bounds = [len(file)]
@@ -203,16 +215,13 @@ def _write_scalars(items: Iterator[Any], names: Sequence[str], file: File, index
 
 
 def _pieces(packs: Iterable[Packed]) -> list[Piece]:
-    """Return the pieces that are large enough to be shared."""
-    lists = (
-        parts for packed in packs for parts in (packed.stream, packed.buffers, *(file[2] for file in packed.files))
-    )
-    return [
-        part.piece
-        for parts in lists
-        for part in parts
-        if isinstance(part, Span) and len(part.piece) >= SHARED_BYTES_MIN
-    ]
+    """Return the pieces of these pickles and their input files that are large enough to be shared."""
+    parts: list[Part] = []
+    for packed in packs:
+        parts += packed.stream + packed.buffers
+        for _path, _mode, contents in packed.files:
+            parts += contents
+    return [part.piece for part in parts if isinstance(part, Span) and len(part.piece) >= SHARED_BYTES_MIN]
 
 
 def _pickle_function(settings: dict[str, Any]) -> bytes:

@@ -100,6 +100,7 @@ class PythonJob(TaskJob[T]):
         outcomes = [self._outcomes[item] for item in range(len(self._outcomes))]
         job_error = self._reader.job_error
         if not return_exceptions:
+            # A call's own exception says more than the job's error, which the unfinished calls have.
             for _, error, has_failed in outcomes:
                 if has_failed and error is not job_error:
                     raise error.with_traceback(None)
@@ -178,17 +179,19 @@ class PythonJob(TaskJob[T]):
         super().delete()
 
     def _follow(self, watch: Watch) -> None:
+        """Wait for the job's end, and show what its calls print, unless reading their values has shown that."""
         if self._core.output is None or self._core.is_read:
             self._core.wait(watch)
             return
         while not self._core.finished():
             self._core.poll(watch, watch.next_wait(REFRESH_SECONDS))
-            self._core.output.finish_latest(self._core.finished())
+            self._core.output.show_latest_finished(self._core.finished())
             if self._core.status["progress"]["running"]:
-                self._core.output.follow()
+                self._core.output.show_running()
             watch.live.show(self._core.output.live_lines())
 
     def _advance(self, watch: Watch, wait: float) -> bool:
+        """Read further outcomes for `result`, unless another thread does. Return whether all have been read."""
         if self._reader_lock.acquire(timeout=wait):
             try:
                 if not self._reader.has_ended:
@@ -198,10 +201,12 @@ class PythonJob(TaskJob[T]):
         return self._reader.has_ended
 
     def _save(self, folder: Path) -> None:
+        """Download the changes to the job's working directory or, if it has none, the output files of its calls."""
         if self._core.is_in_place:
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
         self._core.warn_of_doubts()
-        if (self._core.status.get("request") or self.status()["request"])["spec"].get("workdir"):
+        request = self._core.status.get("request") or self.status()["request"]
+        if request["spec"].get("workdir"):
             _changes.save(self._core.transport, folder, _changes.read(self._core.transport, self._core.path))
             return
         tasks = [row["task"] for row in self._core.transport.items(f"{self._core.path}/tasks") if row["output_count"]]
@@ -262,36 +267,48 @@ class Reader:
         self._failed_count = 0
         #: The kind of the first failure.
         self._first_failure = ""
-        self._refreshed = time.monotonic()
+        #: When the job's status was last fetched, and what it says about waiting.
+        self._refreshed_at = time.monotonic()
         self._note = ""
 
-    def read(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None = None) -> list[Outcome]:
-        """Return the next outcomes, and add them to `kept`. After an interruption, the same ones are read again."""
-        with _waiting.until(watch.deadline):
-            return self._read_page(watch, wait, kept)
+    def read(self, watch: Watch, wait: float, collect_into: dict[int, Outcome] | None = None) -> list[Outcome]:
+        """Return the next outcomes, after waiting up to `wait` seconds for some.
 
-    def _read_page(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None) -> list[Outcome]:
+        The reader moves on only once they are in `collect_into`, so after an interruption, it reads them again.
+        """
+        with _waiting.until(watch.deadline):
+            self._job.check_trust()
+            self._refresh_status_if_due(watch)
+            outcomes, next_page_token = self._read_page(wait)
+            if not next_page_token:
+                outcomes += self._finish(watch)
+            if collect_into is not None:
+                collect_into |= {outcome.item: outcome for outcome in outcomes}
+            self._page_token = next_page_token
+            self.has_ended = not next_page_token
+            self._show_progress(watch)
+            return outcomes
+
+    def _read_page(self, wait: float) -> tuple[list[Outcome], str | None]:
+        """Download a page of outcomes and their output files. Return the outcomes and the next page's token."""
         job = self._job
-        job.check_trust()
-        self._look_at_running(watch)
-        wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
-        page, headers = job.transport.retrying(lambda node: self._download(node, wait))
+        seconds_until_refresh = max(0, self._refreshed_at + REFRESH_SECONDS - time.monotonic())
+        page, headers = job.transport.retrying(lambda node: self._download(node, min(wait, seconds_until_refresh)))
         outcomes = self._read_frames(page, headers.get("Forge-Value-Digest"))
         self._count(outcomes)
         if job.destination:
             job.destination.save(job.transport, job.path, [item for item, _, has_failed in outcomes if not has_failed])
-        if not (token := headers.get("Forge-Next-Page-Token")):
-            self._buffer = bytearray()
-            outcomes += self._fail_the_rest(watch)
-            job.save_changes()
-        if kept is not None:
-            kept |= {outcome.item: outcome for outcome in outcomes}
-        self._page_token = token
-        self.has_ended = not token
-        self._show_progress(watch)
-        return outcomes
+        return outcomes, headers.get("Forge-Next-Page-Token")
+
+    def _finish(self, watch: Watch) -> list[Outcome]:
+        """After the last page, save the working directory, and return an error for each call without an outcome."""
+        self._buffer = bytearray()
+        missing = self._fail_the_rest(watch)
+        self._job.save_changes()
+        return missing
 
     def _count(self, outcomes: list[Outcome]) -> None:
+        """Note which calls have an outcome and how many have failed. One that is read again counts once."""
         for item, value, has_failed in outcomes:
             if has_failed and item not in self._seen:
                 kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
@@ -327,15 +344,15 @@ class Reader:
                 end += len(chunk)
             return page[:end], response.headers
 
-    def _look_at_running(self, watch: Watch) -> None:
+    def _refresh_status_if_due(self, watch: Watch) -> None:
         """From the second page on, refresh the job's status and its running tasks' output now and then."""
         job = self._job
-        if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
+        if self._page_token and time.monotonic() >= self._refreshed_at + REFRESH_SECONDS:
             job.fetch_status()
             self._note = watch.note(job.status)
             if job.output and job.status["progress"]["running"]:
-                job.output.follow()
-            self._refreshed = time.monotonic()
+                job.output.show_running()
+            self._refreshed_at = time.monotonic()
 
     def _describe(self) -> str:
         """Return what to say next to the progress bar."""
@@ -347,20 +364,24 @@ class Reader:
         """After the last page, wait for the job's end, and return its error for each call that has no outcome."""
         job = self._job
         count = job.count()
-        if len(self._seen) == count > 0 and not self._failed_count and "verification" not in job.status:
+        has_all_outcomes = count > 0 and len(self._seen) == count
+        if has_all_outcomes and not self._failed_count and "verification" not in job.status:
             # The hub marks the job as succeeded a moment later, and a quick call should not have to wait for that.
             job.status["state"] = "succeeded"
         else:
             job.wait(watch)
         job.is_read = True
         job.warn_of_doubts()
-        if len(self._seen) == count > 0:
+        if has_all_outcomes:
             return []
         self.job_error = job.error()
         return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
     def _read_frames(self, page: memoryview, last_digest: str | None) -> list[Outcome]:
-        """Return the outcomes in a page, whose frames each cover a batch of calls, and show what those printed."""
+        """Return the outcomes in a page, whose frames each cover a batch of calls, and show what those printed.
+
+        The hub sends the `last_digest` if the page ends with a large value, which it has not checked itself.
+        """
         job = self._job
         outcomes = []
         printed = []
@@ -388,7 +409,7 @@ class Reader:
         if without_value:
             outcomes += self._look_up_failures(without_value)
         if printed and job.output:
-            job.output.finish(printed, {task: texts for task, texts in tracebacks.items() if texts})
+            job.output.show_finished(printed, {task: texts for task, texts in tracebacks.items() if texts})
         return outcomes
 
     def _look_up_failures(self, items: set[int]) -> list[Outcome]:
@@ -409,21 +430,22 @@ class Reader:
             try:
                 status, size = RECORD.unpack_from(records, offset)
                 offset += RECORD.size + size
-                contents = records[offset - size : offset]
-                if status == RETURNED:
-                    value = _returned.load(self._job, contents)
-                elif status == RAISED:
-                    type_name, message, traceback, pickled = _failures.PlainUnpickler(io.BytesIO(contents)).load()
-                    tracebacks.append(traceback)
-                    value = _failures.raised(self._job, item, type_name, message, traceback, pickled)
-                else:
-                    failure = json.loads(bytes(contents))
-                    value = _failures.call_error(self._job, item, failure["cause"], f"failed: {failure['detail']}")
+                outcomes.append(self._read_record(item, status, records[offset - size : offset], tracebacks))
             except (Exception, SystemExit) as cause:
-                value = _failures.call_error(
-                    self._job, item, "unpickling", f"returned a value that cannot be unpickled: {cause!r}"
-                )
-                status = RAISED
-                value.__cause__ = cause
-            outcomes.append(Outcome(item, value, status != RETURNED))
+                problem = f"returned a value that cannot be unpickled: {cause!r}"
+                error = _failures.call_error(self._job, item, "unpickling", problem)
+                error.__cause__ = cause
+                outcomes.append(Outcome(item, error, True))
         return outcomes
+
+    def _read_record(self, item: int, status: int, contents: memoryview, tracebacks: list[str]) -> Outcome:
+        """Return what a call has returned or raised, or else why its worker has failed."""
+        if status == RETURNED:
+            return Outcome(item, _returned.load(self._job, contents), False)
+        if status == RAISED:
+            type_name, message, traceback, pickled = _failures.PlainUnpickler(io.BytesIO(contents)).load()
+            tracebacks.append(traceback)
+            return Outcome(item, _failures.raised(self._job, item, type_name, message, traceback, pickled), True)
+        failure = json.loads(bytes(contents))
+        error = _failures.call_error(self._job, item, failure["cause"], f"failed: {failure['detail']}")
+        return Outcome(item, error, True)

@@ -41,17 +41,21 @@ class WorkerGroup:
 
     def retire(self) -> None:
         """End the idle workers, and wait until they have exited. In an outage, leave them to their idle timeout."""
-        if self._first_job is None or self._pid != os.getpid():
+        has_workers = self._first_job is not None
+        is_forked_copy = self._pid != os.getpid()
+        if not has_workers or is_forked_copy:
             return
+        # The hub asks only the agents that have worked on this job or a later one.
         query = {"first_job": f"j{self._first_job}"}
         self._first_job = None
         transport = self._transport
         deadline = time.monotonic() + RETIRE_SECONDS
+        # Try each node once, starting with the current one.
         for node in dict.fromkeys([transport.link.url, *transport.link.urls]):
             with contextlib.suppress(ForgeError, HTTPError), _waiting.until(deadline):
                 transport.check_open()
-                # A silent node would otherwise get as much time as a slow worker.
-                with _waiting.until(0):
+                # Skip a silent node quickly. The next request has to allow for slow workers.
+                with _waiting.without_retries():
                     transport.send(node, "GET", "/livez")
                 transport.send(node, "POST", f"/v1/worker-groups/{self.name}/retire", query=query)
                 return

@@ -186,7 +186,7 @@ class Job(Generic[T]):
         if "ended_at" not in self._core.status:
             # A job counts as succeeded once all of its values have been read, which the hub says a moment later.
             known = {"state": self._core.status["state"]} if self._core.finished() else {}
-            with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
+            with contextlib.suppress(ForgeError, TimeoutError), _waiting.without_retries():
                 self._core.status = self._core.transport.json("GET", self._core.path) | known
 
     def _watch(self, timeout: float | None, progress: bool | None) -> Watch:

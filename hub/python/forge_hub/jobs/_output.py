@@ -128,7 +128,7 @@ class Output:
         #: How many failed tasks have ended their stderr with each text.
         self._failure_counts: Counter[str] = Counter()
 
-    def follow(self) -> None:
+    def show_running(self) -> None:
         """Show the lines that the running tasks have completed since the last time."""
         rows = self._rows(state="running", limit=FOLLOWED_MAX)
         with self._lock:
@@ -153,7 +153,7 @@ class Output:
                 for line in stream.screen.live_lines()
             ]
 
-    def finish(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]]) -> None:
+    def show_finished(self, tasks: Iterable[int], tracebacks: Mapping[int, Sequence[str]]) -> None:
         """Show the rest of the output of tasks that have finished, except for the `tracebacks` of failed ones."""
         with self._lock:
             tasks = [task for task in tasks if self.rerun is None or task in self.rerun]
@@ -180,8 +180,8 @@ class Output:
             return "(failed with the same output, which is not shown again)\n"
         return stderr if self._failure_counts[stderr] == 1 else ""
 
-    def finish_latest(self, has_job_ended: bool) -> None:
-        """Like `finish`, for a caller that reads no values, and so does not know which tasks have finished."""
+    def show_latest_finished(self, has_job_ended: bool) -> None:
+        """Like `show_finished`, for a caller that reads no values, and so does not know which tasks have finished."""
         rows = self._rows(sort="finished", order="desc", limit=FOLLOWED_MAX)
         if has_job_ended and len(rows) == FOLLOWED_MAX:
             # The hub rejects the request to sort the tasks of a very large job.
@@ -189,7 +189,7 @@ class Output:
                 for name in _STREAMS:
                     rows += self._rows(sort=f"{name}_bytes", order="desc", limit=TASKS_MAX + 1)
         printed = {row["task"] for row in rows if row.get("stdout_bytes") or row.get("stderr_bytes")}
-        self.finish(sorted(printed), {row["task"]: () for row in rows if row["state"] == "failed"})
+        self.show_finished(sorted(printed), {row["task"]: () for row in rows if row["state"] == "failed"})
 
     def _rows(self, **query: Any) -> list[dict[str, Any]]:
         return list(self._transport.json("GET", f"/v1/jobs/{self._job_id}/tasks", query=query)["data"])

@@ -39,6 +39,11 @@ def until(deadline: float | None) -> Iterator[None]:
         _deadline.reset(token)
 
 
+def without_retries() -> contextlib.AbstractContextManager[None]:
+    """Make requests raise `TimeoutError` as soon as their first attempt has failed."""
+    return until(0)
+
+
 def seconds_left() -> float:
     """Return the time until the caller's deadline, which may be infinite."""
     return max(0, _deadline.get() - time.monotonic())

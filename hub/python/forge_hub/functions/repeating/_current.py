@@ -65,6 +65,7 @@ class CurrentCode:
         #: The classes that have no counterpart here, and so are rebuilt from their pickles.
         self._rebuilt: set[type] = set()
         self._classes: dict[_replica.OwnerKey, Any] = {}
+        # A pickle names these functions, with which a worker rebuilds code. Here, others run in their place.
         makers = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
         self._substitutes: Substitutes = {
             **{make: functools.partial(self._copied_class, make) for make in makers},
@@ -131,7 +132,9 @@ class _ClassFound(Exception):
 
 def _counterpart(arguments: tuple[Any, ...]) -> type | None:
     """Return the current version of the class or the enum that cloudpickle would make from these arguments."""
-    sent: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(arguments[-2])
+    *_, tracking_id, _extra = arguments
+    # This process knows the ID only if it has sent the class. Otherwise, an enum has seven arguments and a class six.
+    sent: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
     match arguments:
         case _ if sent is not None:
             found = find(sent.__module__, sent.__qualname__)

@@ -16,7 +16,7 @@ from ...errors import ConflictError, InvalidRequestError, UnpicklableError, warn
 from ...files import _blobs
 from ...files._inputs import listed
 from ...jobs import _options
-from .._calls import Caller, Sender, name_of
+from .._calls import Caller, Sender, name_of, with_argument_jobs
 from .._core import PythonCore, python_core_of
 from .._shipping import Item
 from .._values import PythonJob
@@ -33,34 +33,50 @@ _NOT_SUCCEEDED = {"state": "failed,cancelled,queued,running"}
 
 def retry(job: PythonJob[Any], function: Callable[..., Any] | None, options: Mapping[str, Any]) -> Any:
     """See `PythonJob.retry`. Returns None if the calls can only be repeated as they were submitted."""
-    _options.convert(dict.fromkeys(options), _OPTIONS)
-    core = python_core_of(job)
-    if job.status().get("open"):
-        core.transport.request("GET", core.path, wait=CLOSING_SECONDS)
-    if job.status().get("open") and not job.done():
-        fix = "shut down its executor, or call `close()` on the job; then retry it"
-        raise ConflictError(f"job {job.id} is still open for more calls", "invalid_transition", [fix])
+    _check_option_names(options)
+    _check_closed(job)
     if job.wait().state == "succeeded":
         raise ConflictError(f"all calls of job {job.id} have succeeded", "invalid_transition")
+    core = python_core_of(job)
     with tempfile.TemporaryDirectory(prefix="forge-retry-") as folder:
         attempt = _Retry(core, StoredJob(core, Path(folder)), function, dict(options))
         try:
             return attempt.submit()
         except UnpicklableError as error:
+            lacks_the_code = error.code == UNDEFINED
             is_unchanged = function is None and options.keys() <= _options.RETRY_OPTIONS
-            if error.code != UNDEFINED or attempt.has_additions or not is_unchanged:
+            hub_can_repeat_it = is_unchanged and not attempt.has_additions
+            if not (lacks_the_code and hub_can_repeat_it):
                 raise
             warn(f"{error.detail}, so the retry runs the code and the variables that job {job.id} was submitted with")
     return None
 
 
+def _check_option_names(options: Mapping[str, Any]) -> None:
+    """Raise `TypeError` for an option that a retry does not have."""
+    _options.convert(dict.fromkeys(options), _OPTIONS)
+
+
+def _check_closed(job: PythonJob[Any]) -> None:
+    """Raise unless a job takes no more calls, or ends within `CLOSING_SECONDS`."""
+    if job.status().get("open"):
+        core = python_core_of(job)
+        core.transport.request("GET", core.path, wait=CLOSING_SECONDS)
+    if job.status().get("open") and not job.done():
+        fix = "shut down its executor, or call `close()` on the job; then retry it"
+        raise ConflictError(f"job {job.id} is still open for more calls", "invalid_transition", [fix])
+
+
 class _Retry:
-    def __init__(self, job: PythonCore, stored: StoredJob, function: Any, options: dict[str, Any]) -> None:
+    """Builds the retry of one job. A `corrected` function replaces the stored one, and `options` are the user's."""
+
+    def __init__(self, job: PythonCore, stored: StoredJob, corrected: Any, options: dict[str, Any]) -> None:
         status = job.fetch_status()
         self._job = job
         self._request = status["request"]
-        self._corrected = function
+        self._corrected = corrected
         self._options = options
+        #: The calls with which the job was submitted. Each later addition to it has a spec of its own.
         self._first = CurrentCode(StoredSpec(stored, self._request["spec"], 0))
         self._count = status["progress"]["total"] or len(self._first.spec.tasks)
         self.has_additions = self._count > len(self._first.spec.tasks)
@@ -107,12 +123,14 @@ class _Retry:
         return caller
 
     def submit(self) -> PythonJob[Any]:
+        """Pack the calls again, and start the new job."""
         if self._sender.workdir_place and self._caller.inputs and not self._caller.workdir:
             raise TypeError("the job has a working directory, so pass `workdir` together with `inputs`")
         if not (self._caller.inputs or self._caller.workdir):
             self._keep_shared_inputs()
         if initializer := self._first.spec.settings["initializer"]:
-            self._sender.packer.pack_initializer(self._first.load(initializer[0]))
+            envelope, _snapshot = initializer
+            self._sender.packer.pack_initializer(self._first.load(envelope))
         items = self._pack_all()
         self._warn_of_old_code()
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
@@ -145,35 +163,42 @@ class _Retry:
             job.output.rerun = set(self._tasks)
 
     def _send(self, spec: dict[str, Any]) -> Any:
+        """Ask the hub for a retry whose calls are those of `spec`. The request lists changes, and None unsets."""
         body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
+        # In this request, options such as `time_limit` are at the top, and `spec` has only the new calls.
         body |= body.pop("spec", {})
         body["spec"] = {"packages": None, "wheels": None} | spec
         if self._sender.env:
             body["spec"]["env"] = self._sender.env
-        after = [*body.get("after", self._request.get("after", ())), *({"job": job} for job in spec["argument_jobs"])]
-        body["after"] = list({each["job"]: each for each in after}.values())
+        body["after"] = with_argument_jobs(body.get("after", self._request.get("after", ())), spec)
         return self._job.transport.json("POST", f"{self._job.path}/retry", body=body)
 
     def _pack_all(self) -> list[Item]:
-        head = self._pack_head()
-        if head is None and self._corrected is not None:
+        """Return an item for each of the job's tasks: its call with the current code, or None if it has succeeded."""
+        map_function = self._pack_map_function()
+        if map_function is None and self._corrected is not None:
             self._check_names()
         items: list[Item] = [None] * self._count
         for task, code in self._tasks.items():
             item = code.spec.item(task)
-            if head is None:
+            if map_function is None:
                 call = replace_function(code.load_call(item), self._replace)
             else:
-                call = Call(head, item if type(item) is tuple else code.load_call(item).args, {})
+                args = item if type(item) is tuple else code.load_call(item).args
+                call = Call(map_function, args, {})
             items[task] = self._pack(task, call, code.spec, item)
         return items
 
-    def _pack_head(self) -> Any:
+    def _pack_map_function(self) -> Any:
         """If all calls belong to one map, copy its function only once, and return it."""
         codes = set(self._tasks.values())
-        if len(codes) != 1 or not (code := codes.pop()).spec.settings["head"]:
+        if len(codes) != 1:
             return None
-        function = replace_function(code.load_call(()), self._replace).function
+        (code,) = codes
+        if not code.spec.settings["head"]:
+            return None
+        call_without_arguments = code.load_call(())
+        function = replace_function(call_without_arguments, self._replace).function
         self._sender.packer.pack_head(function)
         return function
 
@@ -188,8 +213,11 @@ class _Retry:
                 contents = list(parts)
                 self._check_unchanged(path, _blobs.digest_of(*contents))
                 files.append((path, mode, [self._sender.packer.spool.add(part) for part in contents]))
-        seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
-        return self._sender.packer.pack(*call, f"call {task}", seen, files)
+        as_given = None
+        if is_joblib_batch(call.function):
+            _function, args, kwargs = call.function.items[0]
+            as_given = (args, kwargs)
+        return self._sender.packer.pack(*call, f"call {task}", as_given, files)
 
     def _check_names(self) -> None:
         """Find out whether the calls have several functions. If so, one must have the name of the corrected one."""
@@ -227,6 +255,7 @@ class _Retry:
             self._check_unchanged(entry["path"], entry.get("digest"))
 
     def _check_unchanged(self, path: str, digest: str | None) -> None:
+        """Prepare a warning about the first local file that differs from an input which the retry keeps."""
         if "inputs" not in self._warnings and os.path.isfile(path) and _blobs.digest_of_file(Path(path)) != digest:
             problem = f"`{path}` differs from the job's input of that name, which the retry keeps"
             option = "workdir" if self._sender.workdir_place else "inputs"

@@ -40,6 +40,7 @@ class StoredJob:
         self._folder = folder
 
     def read(self, source: Source, offset: int = 0, size: int | None = None) -> bytes:
+        """Return some bytes of a source. A blob is downloaded whole, once."""
         if isinstance(source, dict):
             return base64.b64decode(source["base64"])[offset:][:size]
         path = self._folder / bytes.fromhex(source.removeprefix("blake3:")).hex()

@@ -55,14 +55,11 @@ class Import:
                 self._record(inner, value)
 
     def _take_baseline(self, key: Key, value: Any) -> None:
-        is_fixed = type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
-        contents = None if is_fixed else digest(value)
-        if origin := epoch.origins.get(id(value)):
-            # Workers get the object as the earlier import made it, whatever has happened to it since.
-            _, contents = epoch.imports[module_of(origin)].baselines[origin]
-        self.baselines[key] = (value, contents)
-        is_library_code = _code.is_global(value) and not _code.is_own(value.__module__)
-        if (is_fixed or contents) and not is_library_code and (plain := plain_hash(value)):
+        """Record a variable as it is now: for this process to notice changes, and for workers to check their import."""
+        baseline_digest = _baseline_digest(value)
+        self.baselines[key] = (value, baseline_digest)
+        is_too_large = baseline_digest is None and not _is_fixed(value)
+        if not is_too_large and not _is_library_code(value) and (plain := plain_hash(value, _is_own_module)):
             self.hashes[key] = plain
 
     def current_value(self, key: Key) -> Any:
@@ -96,14 +93,32 @@ class Import:
             value = self.current_value(key)
             if value is not original or (expected and digest(value) != expected):
                 changed[key] = value
+        return changed | self._new_variables()
+
+    def _new_variables(self) -> dict[Key, Any]:
+        """Return the variables that did not exist after the import, except the submodules that Python has added."""
+        added = {}
         for path, owner in self.owners.items():
             for name in _code.variable_names(owner):
                 key = ((self.name, path), name)
-                if key not in self.baselines:
-                    value = read_variable(owner, name)
-                    if value is not sys.modules.get(f"{self.name}.{name}", ABSENT):
-                        changed[key] = value
-        return changed
+                if key in self.baselines:
+                    continue
+                value = read_variable(owner, name)
+                if value is not sys.modules.get(f"{self.name}.{name}", ABSENT):
+                    added[key] = value
+        return added
+
+    def forget_leftovers(self, before: dict[str, Any]) -> None:
+        """Drop the baselines of the variables that a reload has merely kept from `before`, since workers lack them."""
+        for name, value in before.items():
+            if read_variable(self.module, name) is value and name not in self.code.co_names:
+                del self.baselines[(self.name, ""), name]
+                self.owners.pop(name, None)
+        for key in list(self.baselines):
+            (_, path), _ = key
+            if path not in self.owners:
+                del self.baselines[key]
+        self.hashes = {key: each for key, each in self.hashes.items() if key in self.baselines}
 
 
 @dataclass(eq=False)
@@ -116,11 +131,11 @@ class Epoch:
     origins: dict[int, Key] = field(default_factory=dict)
 
     def add(self, record: Import) -> None:
+        """Add an import, and note which of its objects a pickle can refer to instead of copying them."""
         self.imports[record.name] = record
-        for key, (value, found) in record.baselines.items():
+        for key, (value, small_digest) in record.baselines.items():
             # A library's function has a name of its own, which needs no import of this module.
-            is_named = _code.is_global(value) and not _code.is_own(value.__module__)
-            if found and not is_named and type(value) not in (tuple, frozenset):
+            if small_digest and not _is_library_code(value) and type(value) not in (tuple, frozenset):
                 self.origins.setdefault(id(value), key)
 
     def reachable(self, modules: Iterable[str]) -> list[Import]:
@@ -153,6 +168,28 @@ class Epoch:
 epoch = Epoch()
 
 
+def _is_fixed(value: Any) -> bool:
+    """Return whether a variable with this value can change only by assignment."""
+    return type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
+
+
+def _is_library_code(value: Any) -> bool:
+    return _code.is_global(value) and not _code.is_own(value.__module__)
+
+
+def _baseline_digest(value: Any) -> Digest | None:
+    """Return the digest by which a change inside a value is noticed, or None if it is fixed or too large."""
+    if origin := epoch.origins.get(id(value)):
+        # Workers get the object as an earlier import made it, whatever has happened to it since.
+        _, original_digest = epoch.imports[module_of(origin)].baselines[origin]
+        return original_digest
+    return None if _is_fixed(value) else digest(value)
+
+
+def _is_own_module(name: str) -> bool:
+    return name != _code.SCRIPT and _code.is_own(name)
+
+
 def find(name: str) -> Import:
     """Return the import of a local module. If it was not observed, the baselines are taken now."""
     module = sys.modules[name]
@@ -171,35 +208,37 @@ def _read(module: types.ModuleType) -> bytes:
 
 
 def _register(record: Import) -> None:
+    """Add an import to the current epoch or, if it is a reload, to a new one."""
     global epoch
     if previous := epoch.imports.get(record.name):
-        following = Epoch(epoch.number + 1)
-        stale = {id(value) for value, _ in previous.baselines.values() if callable(value)}
-        for other in list(epoch.imports.values()):
-            if other is previous:
-                continue
-            # A function or a class of the previous import counts as assigned, because no worker can import it.
-            for key, (value, _) in list(other.baselines.items()):
-                if id(value) in stale and getattr(value, "__module__", None) == record.name:
-                    del other.baselines[key]
-            following.add(other)
-        epoch = following
+        epoch = _epoch_without(previous)
     epoch.add(record)
+
+
+def _epoch_without(replaced: Import) -> Epoch:
+    """Return the next epoch, which has all current imports except one that a reload has `replaced`."""
+    following = Epoch(epoch.number + 1)
+    old_code = {id(value) for value, _ in replaced.baselines.values() if callable(value)}
+    for other in list(epoch.imports.values()):
+        if other is replaced:
+            continue
+        # Other modules may still hold its old functions and classes, which no worker can import. Without a baseline,
+        # they count as changes, and are sent.
+        for key, (value, _) in list(other.baselines.items()):
+            if id(value) in old_code and getattr(value, "__module__", None) == replaced.name:
+                del other.baselines[key]
+        following.add(other)
+    return following
 
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: types.ModuleType) -> None:
+        """Run a module's source, and then take its baselines."""
         text = _read(module)
-        leftovers = {name: vars(module)[name] for name in _code.variable_names(module)}
+        before = {name: vars(module)[name] for name in _code.variable_names(module)}
         super().exec_module(module)
         record = Import(self.name, module, text)
-        # A reload keeps the variables that the source does not set.
-        for name, value in leftovers.items():
-            if read_variable(module, name) is value and name not in record.code.co_names:
-                del record.baselines[(self.name, ""), name]
-                record.owners.pop(name, None)
-        record.baselines = {key: each for key, each in record.baselines.items() if key[0][1] in record.owners}
-        record.hashes = {key: each for key, each in record.hashes.items() if key in record.baselines}
+        record.forget_leftovers(before)
         _register(record)
 
 
@@ -236,7 +275,7 @@ def is_importable(name: str) -> bool:
 def may_reach(modules: set[str], imports_dynamically: bool) -> list[Import]:
     """Return the local modules that code which imports `modules` may use: all of them, if its imports do not tell."""
     for name in sorted(modules):
-        if name != _code.SCRIPT and _code.is_own(name):
+        if _is_own_module(name):
             find(name)
     records = epoch.reachable(modules)
     imports_dynamically = imports_dynamically or any(record.imports_dynamically for record in records)

@@ -26,7 +26,7 @@ from .._replica import ABSENT, Key, OwnerKey, module_of, read_variable
 from . import _code, _imports, _variables
 from ._code import SCRIPT, Uses
 from ._digest import Digest, digest
-from ._variables import Value
+from ._variables import Group, Origin, Value
 
 #: How many different functions an executor can alternate between without pickling their small variables again.
 CAPTURES_MAX = 64
@@ -74,27 +74,47 @@ class Tracker:
         self._warned: set[Key] = set()
         self._send = send
         self._captures: dict[tuple[Any, ...], _Capture] = {}
+        #: The script's globals that the initializer names. Calls must get the very objects that it has set up.
+        self._initializers_groups: list[Group] = []
 
     def snapshot(self, uses: Uses, may_have_changed: bool = True) -> Snapshot | None:
-        """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script."""
+        """Return the state that some code needs, if any. Raises `UnpicklableError` for a variable of the script.
+
+        The last snapshot for the same `uses` is returned again if it is still current.
+        """
         key = (*uses.classes, *uses.globals, *uses.definitions, uses.imports_dynamically)
         submission = _submission.get() or object()
         with _lock:
+            # Removing and adding a capture keeps the least recently used one first.
             capture = self._captures.pop(key, None)
-            if capture is None or not capture.is_current(may_have_changed and capture.submission is not submission):
-                capture = self._capture(uses)
+            if capture and capture.submission is submission:
+                may_have_changed = False
+            if capture is None or not capture.is_current(may_have_changed):
+                capture = _Capture(self, *self._pickle(uses))
             capture.submission = submission
             self._captures[key] = capture
             if len(self._captures) > CAPTURES_MAX:
                 del self._captures[next(iter(self._captures))]
             return capture.snapshot
 
-    def _capture(self, uses: Uses) -> _Capture:
-        """Pickle the variables. They may lead to further modules, and if those have changed, it takes another round."""
+    def snapshot_initializer(self, uses: Uses) -> Snapshot | None:
+        """Like `snapshot`, and have later ones leave the initializer's globals as they are unless they have changed."""
+        with _lock:
+            self._captures.clear()
+            self._initializers_groups = []
+            pickles, modules, _changes = self._pickle(uses)
+            self._initializers_groups = pickles.mutable_globals()
+            return pickles.snapshot(self.imported, modules)
+
+    def _pickle(self, uses: Uses) -> tuple[_Pickles, list[_imports.Import], dict[Key, Any]]:
+        """Return the pickles that some code needs, the modules that it can reach, and the changes in those.
+
+        A variable may lead to further modules. If those have changed, it takes another round.
+        """
         modules = _imports.may_reach(self.imported, uses.imports_dynamically)
         changes = self.changes_in(modules)
         while True:
-            pickles = _Pickles(uses, changes, self.inputs)
+            pickles = _Pickles(uses, changes, self.inputs, self._initializers_groups)
             self.imported |= pickles.imported()
             modules = _imports.may_reach(self.imported, pickles.uses.imports_dynamically)
             found = self.changes_in(modules)
@@ -104,7 +124,7 @@ class Tracker:
         self.classes.update(pickles.uses.classes)
         self._assigned |= pickles.uses.assigned
         self._report(pickles)
-        return _Capture(self, pickles, modules, changes)
+        return pickles, modules, changes
 
     def changes_in(self, modules: list[_imports.Import]) -> dict[Key, Any]:
         """Return the variables that have changed in these modules since their import, and those that `send` names."""
@@ -159,10 +179,14 @@ class CallPickler(Pickler):
         uses = self.uses
         if not self._tracker.tracks_script:
             uses = dataclasses.replace(uses, classes={kind: None for kind in uses.classes if kind.__module__ != SCRIPT})
-        packed.snapshot = self._tracker.snapshot(uses, may_have_changed)
+        packed.attach(self._tracker.snapshot(uses, may_have_changed))
         packed.epoch = _imports.epoch
-        if packed.snapshot:
-            packed.jobs |= packed.snapshot.packed.jobs
+        return packed
+
+    def pack_initializer(self, initializer: Callable[[], object]) -> Packed:
+        """Like `pack_call`, for what each worker calls first."""
+        packed = self.pack(initializer, "the initializer")
+        packed.attach(self._tracker.snapshot_initializer(self.uses))
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
@@ -194,7 +218,10 @@ class CallPickler(Pickler):
 
 
 class _Capture:
-    """A snapshot, with what it takes to tell that it is still current. It keeps no replaced value alive."""
+    """A snapshot, with what it takes to tell that it is still current: a digest of its variables, and where they are.
+
+    It does not hold their values, so that one which the user replaces is freed.
+    """
 
     def __init__(
         self, tracker: Tracker, pickles: _Pickles, modules: list[_imports.Import], changes: dict[Key, Any]
@@ -207,10 +234,17 @@ class _Capture:
         #: The latest submission that has used it. See `one_submission`.
         self.submission: object = None
         self.snapshot = pickles.snapshot(tracker.imported, modules)
-        #: None if a digest would not notice every change.
-        self._digest = self._digest_variables(changes)
-        if self._digest and (pickles.has_raced() or any(map(_is_copied, self._digest.held))):
-            self._digest = None
+        self._digest = self._reliable_digest(pickles, changes)
+
+    def _reliable_digest(self, pickles: _Pickles, changes: dict[Key, Any]) -> Digest | None:
+        """Return a digest of the variables that differs whenever their pickles would, or None if there is none."""
+        found = self._digest_variables(changes)
+        if found is None or pickles.have_changed_meanwhile():
+            return None
+        # A digest has only the identity of a function or a class, and not the globals that a copy of it takes along.
+        if any(map(_is_copied, found.held)):
+            return None
+        return found
 
     def is_current(self, may_have_changed: bool) -> bool:
         """Return whether another capture is certain to give the same snapshot."""
@@ -237,7 +271,7 @@ class _Capture:
 class _Pickles:
     """Pickles the modules' `changes` and what a call `uses`, and then whatever the code in these pickles names."""
 
-    def __init__(self, uses: Uses, changes: dict[Key, Any], inputs: Inputs) -> None:
+    def __init__(self, uses: Uses, changes: dict[Key, Any], inputs: Inputs, initializers_groups: list[Group]) -> None:
         self._inputs = inputs
         self._origins = _imported_objects(changes)
         #: What the call and all of the pickles use.
@@ -247,17 +281,21 @@ class _Pickles:
         self._class_definitions: list[Value] = []
         self.errors: dict[Key, UnpicklableError] = {}
         self.large: list[Key] = []
-        #: The variables that are pickled together, each group with its pickle and the mutable objects in it.
-        self._groups: dict[tuple[Key, ...], tuple[Value, dict[int, Any]]] = {}
+        self._groups: dict[tuple[Key, ...], Group] = {}
         self._objects: dict[Key, Any] = {}
         self._digests: dict[Key, Digest | None] = {}
         self._pending = [uses]
         for key, obj in changes.items():
             self._add(key, obj)
-        while self._pending:
-            self._follow(self._pending.pop(0))
+        self._follow_pending()
+        unrestored = list(initializers_groups)
+        # Restoring one group can lead to further variables, which may affect another.
+        while original := next(filter(self._is_regrouped, unrestored), None):
+            unrestored.remove(original)
+            self._restore(original)
+            self._follow_pending()
 
-    def has_raced(self) -> bool:
+    def have_changed_meanwhile(self) -> bool:
         """Return whether another thread has changed a variable since it was pickled."""
         script = sys.modules[SCRIPT]
         if any(read_variable(script, name) is not self._objects[(SCRIPT, ""), name] for name in self.uses.globals):
@@ -277,10 +315,19 @@ class _Pickles:
         names.update(module for module, _ in map(_variables.class_key, self.uses.classes) if module)
         return names.union(*(value.imported for value in self._values()))
 
+    def mutable_globals(self) -> list[Group]:
+        """Return the groups that consist of the script's globals, and hold something that a call could change."""
+        return [group for group in self._groups.values() if group.mutable and all(map(_replica.is_global, group.keys))]
+
     def _values(self) -> list[Value]:
-        return [*self._class_definitions, *(value for value, _ in self._groups.values())]
+        return [*self._class_definitions, *(group.value for group in self._groups.values())]
+
+    def _follow_pending(self) -> None:
+        while self._pending:
+            self._follow(self._pending.pop(0))
 
     def _follow(self, uses: Uses) -> None:
+        """Pickle the globals and the classes that some code uses, unless that has been done."""
         self.uses.update(uses)
         for name in uses.globals:
             if ((SCRIPT, ""), name) not in self._objects:
@@ -291,6 +338,7 @@ class _Pickles:
                 self._add_class(owner, kind)
 
     def _add_class(self, owner: OwnerKey, kind: Any) -> None:
+        """Pickle the definition of a class that workers cannot import, and each of its attributes as a variable."""
         self.classes[owner] = kind
         definition, names = _variables.define(kind, _imports.epoch)
         self._class_definitions.append(definition)
@@ -303,41 +351,84 @@ class _Pickles:
 
     def _add(self, key: Key, obj: Any) -> None:
         """Pickle a variable, and queue what its code uses."""
-        self._objects[key] = obj
-        self._digests[key] = digest(obj)
+        self._record(key, obj)
         if obj is ABSENT:
             return
         try:
-            value, mutable = self._pickle([key])
+            alone = self._pickle({key: obj})
         except UnpicklableError as error:
             self.errors[key] = error
             return
-        self._pending.append(value.uses)
-        if value.packed.size() >= HINT_BYTES_MIN:
+        self._pending.append(alone.value.uses)
+        if alone.value.packed.size() >= HINT_BYTES_MIN:
             self.large.append(key)
-        self._join_groups(key, value, mutable)
+        self._join_groups(alone)
 
-    def _join_groups(self, key: Key, value: Value, mutable: dict[int, Any]) -> None:
-        """Store a variable's pickle. If others hold one of its `mutable` objects, pickle all of them together."""
-        keys = [key]
-        for group, (_, others) in list(self._groups.items()):
-            if not mutable.keys().isdisjoint(others.keys()):
-                keys += group
-                del self._groups[group]
-        keys.sort()
-        self._groups[tuple(keys)] = self._pickle(keys) if len(keys) > 1 else (value, mutable)
+    def _record(self, key: Key, obj: Any) -> None:
+        self._objects[key] = obj
+        self._digests[key] = digest(obj)
 
-    def _pickle(self, keys: list[Key]) -> tuple[Value, dict[int, Any]]:
-        variables = {key: self._objects[key] for key in keys}
-        return _variables.pack(variables, f"the variable `{self.label(keys[0])}`", self._origins, self._inputs)
+    def _join_groups(self, alone: Group) -> None:
+        """Store a variable's pickle. If others hold one of its mutable objects, pickle all of them together."""
+        keys = sorted([*alone.keys, *self._ungroup(alone)])
+        joined = self._pickle({key: self._objects[key] for key in keys}) if len(keys) > 1 else alone
+        self._groups[joined.keys] = joined
+
+    def _ungroup(self, other: Group) -> list[Key]:
+        """Remove the groups that overlap with another, and return their variables."""
+        keys: list[Key] = []
+        for group in list(self._groups.values()):
+            if group.overlaps(other):
+                keys += group.keys
+                del self._groups[group.keys]
+        return keys
+
+    def _is_regrouped(self, original: Group) -> bool:
+        """Return whether this call has some of a group's variables or objects, but with more or fewer others."""
+        for group in self._groups.values():
+            is_related = group.overlaps(original) or not set(group.keys).isdisjoint(original.keys)
+            if is_related and group.keys != original.keys:
+                return True
+        return False
+
+    def _restore(self, original: Group) -> None:
+        """Group some globals as the initializer had them, unless they have changed since.
+
+        In any other group they would have another version, which would replace what the initializer has set up. Other
+        variables that share their objects refer to them instead.
+        """
+        script = sys.modules[SCRIPT]
+        variables = {(owner, name): read_variable(script, name) for owner, name in original.keys}
+        try:
+            current = self._pickle(variables)
+        except UnpicklableError:
+            return
+        if current.value.version != original.value.version:
+            return
+
+        others = [key for key in self._ungroup(current) if key not in variables]
+        self._groups[current.keys] = current
+        for key, obj in variables.items():
+            self._record(key, obj)
+        self._pending += [current.value.uses, Uses(globals={name: None for _, name in current.keys})]
+        for identity, (position, _) in current.mutable.items():
+            self._origins[identity] = (current.value.version, position)
+        for key in others:
+            self._join_groups(self._pickle({key: self._objects[key]}))
+
+    def _pickle(self, variables: dict[Key, Any]) -> Group:
+        what = f"the variable `{self.label(next(iter(variables)))}`"
+        return _variables.pack(variables, what, self._origins, self._inputs)
 
     def snapshot(self, imported: set[str], examined: list[_imports.Import]) -> Snapshot | None:
         """Return the snapshot for a call that needs the modules in `imported`, unless it would be empty."""
         versions = self._versions()
         values = self._values()
+        # Colleagues may read the script's globals, but neither the variables of modules nor `sys.argv`.
         private = {version for key, version in versions.items() if _replica.is_imported(key)}
         modules = _imports.epoch.reachable(imported)
-        imports = _describe_imports(modules) if modules or any(map(_imports.is_importable, imported)) else None
+        imports_own_code = modules or any(map(_imports.is_importable, imported))
+        imports = _describe_imports(modules) if imports_own_code else None
         if imports:
             values.append(imports)
             private.add(imports.version)
@@ -365,20 +456,18 @@ class _Pickles:
         versions |= {key: _replica.DELETED for key, obj in self._objects.items() if obj is ABSENT}
         # Unpickling an instance can run the user's code, which needs the variables that were found after it.
         for keys in sorted(reversed(self._groups), key=self._has_instances):
-            value, _ = self._groups[keys]
-            versions |= dict.fromkeys(keys, value.version)
+            versions |= dict.fromkeys(keys, self._groups[keys].value.version)
         return versions
 
     def _has_instances(self, keys: tuple[Key, ...]) -> bool:
         """Return whether a group of variables may hold instances of the user's classes."""
-        value, _ = self._groups[keys]
         is_code = all(issubclass(type(self._objects[key]), (type, *_code.METHOD_TYPES)) for key in keys)
-        return not is_code and bool(value.uses.classes)
+        return not is_code and bool(self._groups[keys].value.uses.classes)
 
 
-def _imported_objects(changes: dict[Key, Any]) -> dict[int, Key]:
+def _imported_objects(changes: dict[Key, Any]) -> dict[int, Origin]:
     """Return the variables whose objects a worker takes from its own imports, by the IDs of those objects."""
-    origins = {identity: key for identity, key in _imports.epoch.origins.items() if key not in changes}
+    origins: dict[int, Origin] = {each: key for each, key in _imports.epoch.origins.items() if key not in changes}
     if argparse := sys.modules.get("argparse"):
         # argparse compares `SUPPRESS` by identity, so it must not be copied.
         origins[id(argparse.SUPPRESS)] = (("argparse", ""), "SUPPRESS")

@@ -42,19 +42,32 @@ class Value(NamedTuple):
     imported: set[str]
 
 
+class Group(NamedTuple):
+    """Some variables that are pickled together."""
+
+    keys: tuple[Key, ...]
+    value: Value
+    #: The mutable objects in the pickle by ID, each with its position in the pickle's memo.
+    mutable: dict[int, tuple[int, Any]]
+
+    def overlaps(self, other: Group) -> bool:
+        """Return whether two groups share a mutable object."""
+        return not self.mutable.keys().isdisjoint(other.mutable.keys())
+
+
+#: Where a worker finds an object: in a variable of its own imports, or at a position in the memo of another version.
+Origin = Key | tuple[str, int]
+
+
 def private_hash(text: str) -> str:
     """Return a hash against which nobody else can check a guess."""
     return hmac.digest(_HASH_KEY, text.encode(), "sha256").hex()[:32]
 
 
-def pack(
-    variables: dict[Key, Any], what: str, origins: Mapping[int, Key], inputs: Inputs
-) -> tuple[Value, dict[int, Any]]:
-    """Return the pickle of some variables, and the mutable objects in it by ID.
-
-    `origins` has the objects that a worker takes from its own imports.
-    """
+def pack(variables: dict[Key, Any], what: str, origins: Mapping[int, Origin], inputs: Inputs) -> Group:
+    """Pickle some variables together. The objects whose IDs are in `origins` are referred to, and not copied."""
     objects = list(variables.values())
+    # Few values need references, so try the fast pickler first, and see what it has met.
     pickler = _ValuePickler(inputs, origins)
     packed = pickler.pack(objects, what)
     memo = pickler.memo.copy()
@@ -64,18 +77,25 @@ def pack(
         pickler = _ReferencingPickler(inputs, origins)
         packed = pickler.pack(objects, what)
         memo = pickler.memo.copy()
-    mutable = {id(obj): obj for _, obj in memo.values() if _is_mutable(obj)}
+    mutable = {id(obj): (position, obj) for position, obj in memo.values() if _is_mutable(obj)}
     version = private_hash(f"{list(variables)} {packed.digest}")
-    return Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported), mutable
+    value = Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported)
+    return Group(tuple(variables), value, mutable)
 
 
 def _is_mutable(obj: Any) -> bool:
+    """Return whether a program could tell an object from its copy, by changing it or by its identity."""
     kind: Any = type(obj)
     if kind is object:
         return not _code.name_in_script(obj)
     if kind.__hash__ is None:
         return True
-    return bool(kind.__dictoffset__) and not issubclass(kind, _SINGLETONS) and kind.__module__ != "typing"
+    has_attributes = kind.__dictoffset__ or (hasattr(kind, "__slots__") and _has_own_slots(kind))
+    return bool(has_attributes) and not issubclass(kind, _SINGLETONS) and kind.__module__ != "typing"
+
+
+def _has_own_slots(kind: type) -> bool:
+    return any(vars(base).get("__slots__") and _code.is_own(base.__module__) for base in kind.__mro__)
 
 
 def class_key(kind: type) -> OwnerKey:
@@ -102,7 +122,7 @@ def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
 class _ValuePickler(Pickler):
     """Pickles the user's functions by value, since their names may stand for others by the time it is loaded."""
 
-    def __init__(self, inputs: Inputs | None, origins: Mapping[int, Key]) -> None:
+    def __init__(self, inputs: Inputs | None, origins: Mapping[int, Origin]) -> None:
         super().__init__(Spool(), set(), inputs=inputs)
         self._origins = origins
 
@@ -134,7 +154,8 @@ class _ReferencingPickler(_ValuePickler):
     def persistent_id(self, obj: Any) -> Any:
         if type(obj) is str and in_main_project(obj) is not None:
             return obj
-        key = self._origins.get(id(obj))
-        if key:
-            self.imported.add(_replica.module_of(key))
-        return key
+        origin = self._origins.get(id(obj))
+        match origin:
+            case ((str(module), _class_path), _variable):
+                self.imported.add(module)
+        return origin
