@@ -183,7 +183,7 @@ class Client(Runner):
             if origin := error_origins.get(error):
                 # Attach anew, because an executor's own job handle stops working when the executor is aborted.
                 handle = self.job(error.job_id)
-                origin.hand_over(python_core_of(handle))
+                origin.copy_local_state_to(python_core_of(handle))
                 return handle
             job = error.job_id
         if not re.fullmatch(r"j\d+", job):

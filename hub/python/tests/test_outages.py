@@ -135,7 +135,7 @@ def test_sleeping_executor_gets_the_values_that_exist(
         if is_deleted:
             job.delete()
         later = pool.submit(abs, -2)
-        wait_until(lambda: len(pool._queue._feeds) == 2)
+        wait_until(lambda: len(pool._queue._jobs) == 2)
         proxy.rule = lambda *_: None
     assert later.result() == 2
     if is_deleted:

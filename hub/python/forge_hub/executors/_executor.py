@@ -41,7 +41,9 @@ class Executor(concurrent.futures.Executor):
         self._queue = CallQueue(caller, max_workers, initializer, initargs)
         self._queue.sender.fields["calls_per_worker"] = max_tasks_per_child
         if not caller.is_on_this_machine:
+            # The packer calls this hook for the objects that it pickles.
             self._queue.sender.packer.reduce = _refuse_disk_shuffle
+        # Close the queue when the executor is garbage-collected. At exit, the queue's own hook does that.
         weakref.finalize(self, self._queue.close).atexit = False
 
     @property
@@ -75,14 +77,17 @@ class Executor(concurrent.futures.Executor):
         _check_positive(chunksize=chunksize, buffersize=buffersize)
         calls = zip(*iterables, strict=False)
         deadline = None if timeout is None else time.monotonic() + timeout
+        # `unsent` is lazy: each task is submitted when its future is taken.
         if chunksize == 1:
             unsent: Iterator[Future[Any]] = (self.submit(fn, *args) for args in calls)
         else:
             unsent = submit_chunks(self, fn, calls, chunksize)
-        with sharing_one_snapshot(*iterables):
+        with pickling_variables_once(*iterables):
             futures = deque(itertools.islice(unsent, buffersize))
-        values = _results(futures, unsent, deadline)
-        return values if chunksize == 1 else (value for chunk in values for value in chunk)
+        results = _results(futures, unsent, deadline)
+        if chunksize == 1:
+            return results
+        return (value for chunk in results for value in chunk)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls. With `cancel_futures`, also cancel those that have not started.
@@ -112,14 +117,15 @@ def submit_chunks(
 ) -> Iterator[Future[list[T]]]:
     """Return an iterator that submits the next `size` calls as one task, and yields the future of their values."""
     queue = executor._queue  # noqa: SLF001
-    if size > 1 and queue.sender.inputs.selectors:
+    has_per_call_files = bool(queue.sender.inputs.selectors)
+    if size > 1 and has_per_call_files:
         raise ValueError("calls with their own input files need chunksize=1")
     name = name_of(function)
     chunks = iter(lambda: list(itertools.islice(calls, size)), [])
     return (queue.submit(name, _remote.call_each, (function, chunk), {}, as_given=(chunk[0], {})) for chunk in chunks)
 
 
-def sharing_one_snapshot(*iterables: Iterable[Any]) -> contextlib.AbstractContextManager[None]:
+def pickling_variables_once(*iterables: Iterable[Any]) -> contextlib.AbstractContextManager[None]:
     """Return a context in which the user's variables are pickled only once, unless iterating could change them."""
     return contextlib.nullcontext() if any(map(may_run_code, iterables)) else one_submission()
 
@@ -152,7 +158,8 @@ def _results(futures: deque[Future[Any]], unsent: Iterator[Future[Any]], deadlin
     """Yield the values in order, and submit one `unsent` call for each. If the reader stops, cancel the rest."""
     try:
         while futures:
-            futures[0].exception(None if deadline is None else deadline - time.monotonic())
+            timeout = None if deadline is None else deadline - time.monotonic()
+            futures[0].exception(timeout)  # Waits without raising the call's exception.
             futures.extend(itertools.islice(unsent, 1))
             yield futures.popleft().result()
     finally:

@@ -20,9 +20,10 @@ from ._queue import CallQueue
 if TYPE_CHECKING:
     from .._runner import Runner
 
-#: What `Parallel` passes to every backend, and what it passes for memory mapping unless the user has set that.
-_GENERAL = ("prefer", "require", "verbose", "context")
-_MAPPING_DEFAULTS = {"max_nbytes": (1 << 20, None), "temp_folder": (None,), "mmap_mode": ("r", "c", None)}
+#: The keywords that `Parallel` passes to every backend.
+_JOBLIB_KEYWORDS = ("prefer", "require", "verbose", "context")
+#: The keywords for memory mapping, each with the values that need no warning.
+_MEMMAP_DEFAULTS = {"max_nbytes": (1 << 20, None), "temp_folder": (None,), "mmap_mode": ("r", "c", None)}
 
 
 class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -40,8 +41,8 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         self._client = client
         self._new_caller = new_caller
         self._options: dict[str, Any] = dict(self.backend_kwargs)
-        self._workers: CallQueue | None = None
-        self._concurrency: int | None = None
+        self._queue: CallQueue | None = None
+        self._cluster_size: int | None = None
 
     def _caller(self) -> _calls.Caller:
         options = {name: value for name, value in self._options.items() if name not in ("initializer", "initargs")}
@@ -56,48 +57,53 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs > 0:
             return n_jobs
-        self._concurrency = self._concurrency or self._caller().concurrency()
+        self._cluster_size = self._cluster_size or self._caller().concurrency()
+        # -1 means all workers, -2 all but one, and so on.
         # Report at least two workers: with one, joblib would run the calls in this process.
-        return max(2, self._concurrency + 1 + n_jobs)
+        return max(2, self._cluster_size + 1 + n_jobs)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         """Start a queue for one `Parallel`, whose keywords are the `options`, and return its number of workers."""
-        for name, defaults in _MAPPING_DEFAULTS.items():
+        for name, defaults in _MEMMAP_DEFAULTS.items():
             if options.pop(name, None) not in defaults:
                 warnings.warn(f"`{name}` has no effect, because each call gets a copy of its arrays", ForgeWarning, 4)
         self._client = options.pop("client", self._client)
         self.parallel = parallel
-        self._concurrency = None
-        self._options = self.backend_kwargs | {name: value for name, value in options.items() if name not in _GENERAL}
+        self._cluster_size = None
+        user_options = {name: value for name, value in options.items() if name not in _JOBLIB_KEYWORDS}
+        self._options = self.backend_kwargs | user_options
         self._n_jobs = self.effective_n_jobs(n_jobs)
-        self._open()
+        self._open_queue()
         return self._n_jobs
 
-    def _open(self) -> None:
+    def _open_queue(self) -> None:
         caller = self._caller()
         options = self._options
         self.terminate()
         initializer = options.get("initializer")
-        self._workers = CallQueue(caller, self._n_jobs, initializer, options.get("initargs", ()), is_for_joblib=True)
-        self._workers.sender.packer.reduce = _memmaps.share if caller.is_on_this_machine else None
-        self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
+        self._queue = CallQueue(caller, self._n_jobs, initializer, options.get("initargs", ()), is_for_joblib=True)
+        # Local workers can open memory-mapped arrays themselves, instead of getting copies.
+        self._queue.sender.packer.reduce = _memmaps.share if caller.is_on_this_machine else None
+        # joblib sizes its batches to take between these two durations.
+        self.MIN_IDEAL_BATCH_DURATION = self._queue.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 
     def submit(self, func: Any, callback: Callable[[Future[Any]], None] | None = None) -> Future[Any]:
-        # Two `Parallel`s in one `parallel_config` share the backend, and the other may have ended.
-        if self._workers is None:
-            self._open()
-        assert self._workers
-        # The size of a batch depends on timing, so its calls must not share their arguments.
+        """Submit each call of the joblib batch `func`, and return a future for the list of their values."""
+        # Two `Parallel`s in one `parallel_config` share the backend, and the other may have closed the queue.
+        if self._queue is None:
+            self._open_queue()
+        assert self._queue
+        # Submit the calls separately. Otherwise timing, which sizes the batches, would decide which share arguments.
         futures = []
         for function, args, kwargs in func.items:
-            # scikit-learn attaches the process's warning filters, to which any imported library may have added.
+            # scikit-learn attaches this process's warning filters, which may refer to libraries that workers lack.
             if type(function).__module__ == "sklearn.utils.parallel" and hasattr(function, "warning_filters"):
                 function = copy.copy(function)
                 function.warning_filters = _pickling.portable_filters(function.warning_filters)
-            single = copy.copy(func)
-            single.items = [(function, args, kwargs)]
-            futures.append(self._workers.submit(_calls.name_of(function), single, (), {}, (args, kwargs)))
+            batch_of_one = copy.copy(func)
+            batch_of_one.items = [(function, args, kwargs)]
+            futures.append(self._queue.submit(_calls.name_of(function), batch_of_one, (), {}, as_given=(args, kwargs)))
         batch = _gather(futures)
         if callback is not None:
             batch.add_done_callback(callback)
@@ -107,19 +113,19 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         return out.result()
 
     def terminate(self) -> None:
-        workers, self._workers = self._workers, None
-        if workers:
-            workers.close()
-            if workers.sender.workdir_place:
+        queue, self._queue = self._queue, None
+        if queue:
+            queue.close()
+            if queue.sender.remote_workdir:
                 # The calls' files have to be here when `Parallel` returns.
-                workers.join()
+                queue.join()
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        if self._workers:
-            self._workers.abort(BrokenProcessPool("the calls were aborted"))
+        if self._queue:
+            self._queue.abort(BrokenProcessPool("the calls were aborted"))
         if ensure_ready:
-            self._open()
+            self._open_queue()
         else:
             self.terminate()
 
@@ -139,7 +145,7 @@ def _gather(futures: list[Future[list[Any]]]) -> Future[Any]:
             if right_to_settle.acquire(blocking=False):
                 batch.set_exception(error)
         if len(values) == count and right_to_settle.acquire(blocking=False):
-            batch.set_result([value for at in range(count) for value in values.pop(at)])
+            batch.set_result([value for index in range(count) for value in values.pop(index)])
 
     for position, future in enumerate(futures):
         future.add_done_callback(functools.partial(note, position))

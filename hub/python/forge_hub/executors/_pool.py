@@ -1,4 +1,8 @@
-"""A `multiprocessing.Pool` on top of an executor."""
+"""A `multiprocessing.Pool` on top of an executor.
+
+A *chunk* is a group of calls that run as one task, or the future of their values. A *feeder* is a thread that reads the
+iterable of an `imap`, submits its chunks, and passes them to `Results.feed`.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import CancelledError, Future, wait
 from typing import Any, Generic, TypeVar
 
-from ._executor import Executor, may_run_code, sharing_one_snapshot, submit_chunks
+from ._executor import Executor, may_run_code, pickling_variables_once, submit_chunks
 
 T = TypeVar("T")
 Callback = Callable[[Any], object] | None
@@ -56,7 +60,7 @@ class Results(Iterator[T]):
 
     def __init__(self, is_ordered: bool) -> None:
         self._is_ordered = is_ordered
-        #: The chunks in the order in which they are read, and at some point the number of them.
+        #: The chunks in the order in which they are read, and their total number once `feed` knows it.
         self._arrivals: queue.SimpleQueue[Future[list[T]] | int] = queue.SimpleQueue()
         self._chunk_count: int | None = None
         self._read_count = 0
@@ -65,7 +69,7 @@ class Results(Iterator[T]):
         self._reading = threading.Lock()
 
     def feed(self, chunks: Iterator[Future[list[T]]]) -> None:
-        """Take all chunks. If their iterator raises, that is the outcome of one more."""
+        """Queue each chunk for the reader, and then their total number. An iterator's error becomes a failed chunk."""
         count = 0
         try:
             for chunk in chunks:
@@ -102,7 +106,7 @@ class Results(Iterator[T]):
         return chunk
 
     def _next_chunk(self, timeout: float | None) -> Future[list[T]]:
-        """Return the next chunk that `feed` passes on. Their number is known only once `feed` has sent it."""
+        """Return the next chunk from `_arrivals`, where `feed` puts the chunks and, at some point, their number."""
         while self._read_count != self._chunk_count:
             try:
                 arrival = self._arrivals.get(timeout=timeout)
@@ -184,7 +188,7 @@ class Pool:
         calls = [tuple(args) for args in iterable]
         if chunksize is None or not calls:
             chunksize = self._default_chunksize(len(calls))
-        with sharing_one_snapshot(calls):
+        with pickling_variables_once(calls):
             chunks = list(self._submit(func, iter(calls), chunksize))
         return self._result_of(_concatenated(chunks), callback, error_callback)
 
@@ -252,11 +256,12 @@ class Pool:
         chunks = self._submit(func, zip(iterable), chunksize)
         results = Results[T](is_ordered)
         window = self._processes + AHEAD_MAX
-        if isinstance(iterable, Sized) and not may_run_code(iterable) and len(iterable) <= window * chunksize:
-            with sharing_one_snapshot(iterable):
+        is_short = isinstance(iterable, Sized) and not may_run_code(iterable) and len(iterable) <= window * chunksize
+        if is_short:
+            with pickling_variables_once(iterable):
                 results.feed(chunks)
         else:
-            # The items may be endless, or wait for earlier values.
+            # The iterable may be endless, or may block until the user has read earlier results.
             feeder = threading.Thread(target=results.feed, args=(_throttled(chunks, window),), daemon=True)
             feeder.start()
             self._feeders = [*filter(threading.Thread.is_alive, self._feeders), feeder]

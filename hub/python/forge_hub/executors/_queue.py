@@ -4,6 +4,17 @@ As in a process pool, a call waits on this side until a worker is about to be fr
 and cannot come too late, and a future is *running* from the moment at which its call is released.
 
 If the job is closed or deleted while this process sleeps, further calls go to a new one.
+
+A call passes through these states:
+
+blocked
+    A job among its arguments has not finished. An open job cannot gain dependencies, so the call is held here.
+waiting
+    It is ready, and can still be cancelled.
+running
+    It has been *released* to the sending thread. It is also *unsent* until that thread takes it.
+
+The *window* is the number of calls that may be running. A queue is *broken* once it has been aborted.
 """
 
 from __future__ import annotations
@@ -91,13 +102,13 @@ class _Call(NamedTuple):
         return [job for job in self.packed.jobs.values() if not job.status.get("ended_at")]
 
 
-class _Feed:
+class _QueueJob:
     """One of a queue's jobs, and the calls that wait for its values."""
 
-    def __init__(self, job: PythonCore) -> None:
-        self.job = job
-        self.reader = Reader(job)
-        self.watch = Watch(job.id, None, False)
+    def __init__(self, core: PythonCore) -> None:
+        self.core = core
+        self.reader = Reader(core)
+        self.watch = Watch(core.id, timeout=None, progress=False)
         #: The futures of the job's calls that have no outcome yet, by task.
         self.futures: dict[int, Future[Any]] = {}
 
@@ -105,8 +116,9 @@ class _Feed:
 class CallQueue:
     """Runs calls on at most `max_workers` workers, or else on all of the cluster.
 
-    A queue `is_for_joblib` if it should behave like loky: it copies the script's globals with each call unless it has
-    an initializer, shares workers with those that have the same one, and leaves it to joblib to hold calls back.
+    A queue `is_for_joblib` if it should behave like loky. Such a queue copies the script's globals with each call
+    unless it has an initializer, shares workers with queues that have the same initializer, and leaves it to joblib to
+    hold calls back.
     """
 
     def __init__(
@@ -125,45 +137,51 @@ class CallQueue:
         #: The number of workers. Without `max_workers`, it follows the size of the cluster.
         self.size = max_workers or caller.concurrency()
         self._sized_at = time.monotonic()
-        #: Why no call can run any more.
+        #: The error with which the queue was aborted, if it was.
         self.broken: BaseException | None = None
         self._aborted_at = 0.0
         self._initializer = initializer and functools.partial(initializer, *initargs)
         self.sender = self._new_sender()
-        self._packing = threading.RLock()
+        self._packing_lock = threading.RLock()
         # Never complete a future while holding this lock: its callbacks may submit calls.
         self._lock = threading.Condition()
-        #: The calls that can still be cancelled, and the released ones that the hub does not have yet.
         self._waiting: OrderedDict[Future[Any], _Call] = OrderedDict()
         self._unsent: list[_Call] = []
-        #: The calls whose arguments include jobs that may not have finished. An open job cannot gain dependencies.
         self._blocked: dict[Future[Any], _Call] = {}
-        self._unblocked_at = 0.0
+        self._blocked_checked_at = 0.0
         #: The futures of the released calls, each with the name of its function.
         self._running: dict[Future[Any], str] = {}
-        self._finished_names: deque[str] = deque(maxlen=NAMES_MAX)
+        #: The function names of the calls that finished last. More calls of these functions may be sent ahead of time.
+        self._recently_finished_names: deque[str] = deque(maxlen=NAMES_MAX)
+        #: When recent calls finished. The window grows with this rate.
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
-        #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
-        self._feeds: list[_Feed] = []
+        #: The earlier jobs that may have unfinished calls, followed by the job that takes new calls.
+        self._jobs: list[_QueueJob] = []
+        #: The jobs whose working directories are downloaded when the queue ends.
         self._workdir_jobs: list[PythonCore] = []
         self._is_sending = False
         self._is_closed = False
         self._has_started = False
         self._has_sent_all = threading.Event()
-        self._origin = calling_line()
+        #: The user's line of code, to which warnings from the queue's threads are attributed.
+        self._creation_line = calling_line()
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
             for work in (self._send_all, self._read_all)
         ]
 
     def _new_sender(self) -> Sender:
-        """Return a sender with workers of its own or, for joblib, with those that have the same initializer."""
+        """Return a sender with workers of its own or, for joblib, with workers shared by equal initializers."""
         transport = self.caller.transport
-        sender = Sender(self.caller, transport.waiting(self._check), os.urandom(16).hex(), not self._is_for_joblib)
+        # This transport waits out any outage, unless the queue is aborted.
+        patient_transport = transport.waiting(self._raise_if_broken)
+        pool_key = os.urandom(16).hex()
+        sender = Sender(self.caller, patient_transport, pool_key, is_executor=not self._is_for_joblib)
+        # Unless the script is tracked, each call gets its own copy of the script's globals.
         sender.tracker.tracks_script = self._initializer is not None or not self._is_for_joblib
         initializer = sender.packer.pack_initializer(self._initializer) if self._initializer else None
         if self._is_for_joblib:
-            sender.pool = _identity(initializer) if initializer else "joblib"
+            sender.pool_key = _initializer_key(initializer) if initializer else "joblib"
         else:
             sender.workers = WorkerGroup(transport)
         return sender
@@ -175,20 +193,25 @@ class CallQueue:
     def submit(
         self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], as_given: Any = None
     ) -> Future[Any]:
-        """Copy a call and queue it, without using the network. See `Packer.pack`."""
+        """Copy a call and queue it, without using the network.
+
+        `name` is the name of the user's function. If `function` is a wrapper around the user's call, such as a chunk,
+        `as_given` has the user's own ``(args, kwargs)``.
+        """
         self._check_accepting()
         future: Future[Any] = Future()
         try:
-            with self._packing:
+            with self._packing_lock:
                 packed = self.sender.packer.pack(function, args, kwargs, "the call", as_given)
                 assert isinstance(packed, Packed)
                 if self._initializer:
+                    # The call also has to wait for any jobs among the initializer's arguments.
                     packed.jobs |= self.sender.packer.pack_initializer(self._initializer, packed).jobs
                 call = _Call(future, name, packed)
         except ForgeError as error:
             future.set_exception(error)
             return future
-        future.add_done_callback(self._forget)
+        future.add_done_callback(self._drop_if_cancelled)
         self._enqueue(call)
         return future
 
@@ -222,7 +245,7 @@ class CallQueue:
             future.cancel()
 
     def abort(self, error: BaseException) -> None:
-        """Fail all futures, and have the job cancelled."""
+        """Fail all futures with `error`. The sending thread then cancels the jobs."""
         with self._lock:
             if self.broken is None:
                 self._aborted_at = time.monotonic()
@@ -246,28 +269,32 @@ class CallQueue:
         try:
             with self._lock:
                 while not self._lock.wait_for(self._has_ended, REFRESH_SECONDS):
-                    pass  # On Windows, Ctrl-C does not interrupt a wait.
+                    pass  # Wait in short steps, because on Windows, Ctrl-C does not interrupt a wait.
         except KeyboardInterrupt:
             self.abort(BrokenProcessPool("the executor was interrupted"))
             raise
         finally:
             # After an abort, the threads get only a short time to cancel the job.
             for thread in self._threads:
-                thread.join(self._aborted_at + FINISH_SECONDS - time.monotonic() if self.broken else None)
+                timeout = (self._aborted_at + FINISH_SECONDS - time.monotonic()) if self.broken else None
+                thread.join(timeout)
 
-    def _check(self) -> None:
+    def _raise_if_broken(self) -> None:
         if self.broken:
             raise BrokenProcessPool(f"the executor cannot be used any more: {self.broken}") from self.broken
 
     def _check_accepting(self) -> None:
-        self._check()
+        self._raise_if_broken()
         if self._is_closed or _is_exiting:
             raise RuntimeError(f"cannot schedule new futures after {'interpreter ' * _is_exiting}shutdown")
 
     def _has_ended(self) -> bool:
-        return self.broken is not None or (self._is_closed and not (self._waiting or self._blocked or self._running))
+        return self.broken is not None or (self._is_closed and not self._has_unfinished_calls())
 
-    def _forget(self, future: Future[Any]) -> None:
+    def _has_unfinished_calls(self) -> bool:
+        return bool(self._waiting or self._blocked or self._running)
+
+    def _drop_if_cancelled(self, future: Future[Any]) -> None:
         """Drop a call whose future was cancelled before its release."""
         with self._lock:
             if self._waiting.pop(future, None) or self._blocked.pop(future, None):
@@ -288,9 +315,10 @@ class CallQueue:
         window = self._window()
         while self._waiting and len(self._running) < window:
             future, call = next(iter(self._waiting.items()))
-            # A function of which no call has finished lately may be slow, so it waits for a free worker.
-            may_go_ahead = call.name in self._finished_names or self._is_for_joblib
-            if len(self._running) >= self.size and not may_go_ahead:
+            # If no call of this function has finished lately, it may be slow, so the call waits for a free worker.
+            may_go_ahead = call.name in self._recently_finished_names or self._is_for_joblib
+            are_workers_busy = len(self._running) >= self.size
+            if are_workers_busy and not may_go_ahead:
                 return
             del self._waiting[future]
             if future.set_running_or_notify_cancel():
@@ -299,21 +327,24 @@ class CallQueue:
             self._lock.notify_all()
 
     def _complete(self, outcomes: list[tuple[Future[Any], Outcome]]) -> None:
-        """Release further calls in place of these, and settle their futures. This empties the list, to free values."""
+        """Settle the futures of finished calls, after releasing waiting calls to replace them.
+
+        This empties `outcomes`, so that the list does not keep large values alive.
+        """
         with self._lock:
             # An abort may have failed some of the futures already.
             outcomes[:] = [(future, outcome) for future, outcome in outcomes if future in self._running]
-            self._finished_names.extend(self._running.pop(future) for future, _ in outcomes)
+            self._recently_finished_names.extend(self._running.pop(future) for future, _ in outcomes)
             self._finish_times.extend([time.monotonic()] * len(outcomes))
             self._release()
             self._lock.notify_all()
-        # Take them from the end of the list, which is cheap, and yet in their order.
+        # Popping from the end is cheap, and reversing first keeps the order.
         outcomes.reverse()
         while outcomes:
             _settle(*outcomes.pop())
 
     def _run(self, work: Callable[[], None]) -> None:
-        warning_origin.set(self._origin)
+        warning_origin.set(self._creation_line)
         try:
             work()
         except BaseException as error:
@@ -345,25 +376,26 @@ class CallQueue:
         """Close the jobs, or cancel them after an abort, and end the workers that only this queue has used."""
         action = "cancel" if self.broken else "close"
         deadline = time.monotonic() + FINISH_SECONDS
-        for feed in reversed(self._feeds):
+        for job in reversed(self._jobs):
             with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
-                self.caller.transport.request("POST", f"{feed.job.path}/{action}", body={})
+                self.caller.transport.request("POST", f"{job.core.path}/{action}", body={})
         if not self._is_for_joblib:
             self.sender.workers.retire()
 
     def _keep_alive(self) -> None:
         while not self._has_sent_all.wait(KEEPALIVE_SECONDS):
-            if not self._feeds:
+            if not self._jobs:
                 continue
             # If the job has been closed or deleted, the next addition finds that out.
             with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(time.monotonic() + KEEPALIVE_SECONDS):
-                self.caller.transport.request("POST", f"{self._feeds[-1].job.path}/keepalive")
+                self.caller.transport.request("POST", f"{self._jobs[-1].core.path}/keepalive")
 
     def _send_next(self) -> bool:
         """Wait for released calls, and send some. Return False once the queue has ended."""
-        self._unblock()
+        self._unblock_if_due()
         with self._lock:
             if not (self._has_ended() or self._unsent):
+                # Nothing notifies this thread when a blocked call's jobs end, so it has to poll.
                 self._lock.wait(HORIZON_SECONDS if self._blocked else None)
             if self._has_ended():
                 return False
@@ -374,7 +406,8 @@ class CallQueue:
             self._is_sending = True
             self._send(calls)
         except (ForgeError, OSError) as error:
-            self._complete([(call.future, Outcome(0, error, True)) for call in calls])
+            failure = Outcome(item=0, value=error, has_failed=True)  # The calls have no numbers, and none is needed.
+            self._complete([(call.future, failure) for call in calls])
         finally:
             with self._lock:
                 self._is_sending = False
@@ -398,38 +431,40 @@ class CallQueue:
         except NotFoundError:
             return None
 
-    def _unblock(self) -> None:
+    def _unblock_if_due(self) -> None:
         """Now and then, look up the jobs that blocked calls wait for, and queue the calls whose jobs have ended."""
-        if not self._blocked or time.monotonic() < self._unblocked_at + HORIZON_SECONDS:
+        if not self._blocked or time.monotonic() < self._blocked_checked_at + HORIZON_SECONDS:
             return
         with self._lock:
             blocked = list(self._blocked.values())
-        gone = set()
+        deleted_jobs = set()
         for job in {job for call in blocked for job in call.unfinished_jobs()}:
             try:
                 job.status = core_of(self._look_up(job.id)).status
             except NotFoundError:
-                gone.add(job)  # The hub will reject the call.
+                deleted_jobs.add(job)  # Stop waiting for this job. The hub will reject the call.
         with self._lock:
             for call in blocked:
-                if gone.issuperset(call.unfinished_jobs()) and call.future in self._blocked:
+                is_ready = deleted_jobs.issuperset(call.unfinished_jobs())
+                if is_ready and call.future in self._blocked:
                     self._waiting[call.future] = self._blocked.pop(call.future)
             self._release()
-        self._unblocked_at = time.monotonic()
+        self._blocked_checked_at = time.monotonic()
 
     def _send(self, calls: list[_Call]) -> None:
+        """Add calls to the current job or else to a new one, and register their futures with that job."""
         name = calls[0].name
         items = [call.packed for call in calls]
-        tasks = self._add(self._feeds[-1].job, name, items) if self._feeds else None
+        tasks = self._add(self._jobs[-1].core, name, items) if self._jobs else None
         if tasks is None:
-            tasks = self._start(name, items)
+            tasks = self._start_job(name, items)
         with self._lock:
-            self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
+            self._jobs[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
 
     def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:
-        """Add calls to a job, and return their numbers. Return None if it has been closed or deleted.
+        """Add calls to a job, and return their numbers. Return None if the job has been closed or deleted.
 
-        If it was cancelled or has hit a limit, no new job should take its place, so the queue is aborted.
+        If the job was cancelled or has hit a limit, no new job should take its place, so the queue is aborted.
         """
         try:
             return self.sender.add(job, name, items)
@@ -444,12 +479,12 @@ class CallQueue:
                 raise
             return None
 
-    def _start(self, name: str, items: list[Packed]) -> range:
+    def _start_job(self, name: str, items: list[Packed]) -> range:
         """Start a job with these calls, and return their numbers."""
         options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
         options["idle_timeout"] = self.caller.options.get("idle_timeout", IDLE_SECONDS)
-        if self._feeds:
-            # Retention may have deleted the previous job's files, and the jobs that it has waited for.
+        if self._jobs:
+            # This job replaces an earlier one. By now, the hub may have deleted the uploads and the dependencies.
             self.sender.forget_uploads()
             for option in ("after", "after_any"):
                 jobs = _options.as_list(self.caller.options.get(option, ()))
@@ -458,31 +493,31 @@ class CallQueue:
         if job.workdir:
             self._workdir_jobs.append(job)
         with self._lock:
-            self._feeds = [*self._awaited_feeds(), _Feed(job)]
+            self._jobs = [*self._jobs_with_futures(), _QueueJob(job)]
         return range(len(items))
 
-    def _awaited_feeds(self) -> list[_Feed]:
-        return [feed for feed in self._feeds if feed.futures]
+    def _jobs_with_futures(self) -> list[_QueueJob]:
+        return [job for job in self._jobs if job.futures]
 
-    def _wait_for_sent_calls(self) -> list[_Feed]:
+    def _wait_for_sent_calls(self) -> list[_QueueJob]:
         """Wait until some jobs have unfinished calls, and return those jobs, or none if the queue has ended."""
         with self._lock:
-            self._lock.wait_for(lambda: self._has_ended() or self._awaited_feeds())
-            return [] if self._has_ended() else self._awaited_feeds()
+            self._lock.wait_for(lambda: self._has_ended() or self._jobs_with_futures())
+            return [] if self._has_ended() else self._jobs_with_futures()
 
     def _read_all(self) -> None:
         try:
             self._read_until_end()
         finally:
-            for feed in self._feeds:
-                feed.watch.live.show([])
+            for job in self._jobs:
+                job.watch.live.show([])
 
     def _read_until_end(self) -> None:
         """Poll the jobs that have unfinished calls, and complete their futures, until the queue has ended."""
-        while feeds := self._wait_for_sent_calls():
-            wait = REFRESH_SECONDS if len(feeds) == 1 else SHARED_POLL_SECONDS
-            for feed in feeds:
-                self._complete(self._pair_with_futures(feed, self._read(feed, wait)))
+        while jobs := self._wait_for_sent_calls():
+            wait = REFRESH_SECONDS if len(jobs) == 1 else SHARED_POLL_SECONDS
+            for job in jobs:
+                self._complete(self._pair_with_futures(job, self._read(job, wait)))
             self._resize_if_due()
 
     def _resize_if_due(self) -> None:
@@ -492,35 +527,37 @@ class CallQueue:
                 self.size = self.caller.concurrency()
             self._sized_at = time.monotonic()
 
-    def _read(self, feed: _Feed, wait: float) -> list[Outcome]:
-        """Return a job's next outcomes. If it has been deleted, only its own calls fail."""
-        if feed.reader.has_ended:
-            raise feed.reader.job_error or BrokenProcessPool(f"job {feed.job.id} has ended")
+    def _read(self, job: _QueueJob, wait: float) -> list[Outcome]:
+        """Return a job's next outcomes. If the job has been deleted, fail its calls, but keep the queue running."""
+        if job.reader.has_ended:
+            # The job has ended, and yet some futures have no outcome.
+            raise job.reader.job_error or BrokenProcessPool(f"job {job.core.id} has ended")
         try:
-            outcomes = feed.reader.read(feed.watch, wait)
+            outcomes = job.reader.read(job.watch, wait)
             if outcomes:
-                feed.watch.live.make_way()
+                # Clear the progress bars, because the futures' callbacks may print.
+                job.watch.live.make_way()
             return outcomes
         except NotFoundError:
-            if self._find(feed.job.id):
+            if self._find(job.core.id):
                 raise
-        error = NotFoundError(f"job {feed.job.id} was deleted before the call's value was read", "not_found")
+        error = NotFoundError(f"job {job.core.id} was deleted before the call's value was read", "not_found")
         with self._lock:
-            return [Outcome(task, error, True) for task in feed.futures]
+            return [Outcome(task, error, True) for task in job.futures]
 
-    def _pair_with_futures(self, feed: _Feed, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
+    def _pair_with_futures(self, job: _QueueJob, outcomes: list[Outcome]) -> list[tuple[Future[Any], Outcome]]:
         """Return each outcome with its future. Raises the error of a failed initializer, which breaks the queue."""
         for _, error, has_failed in outcomes:
             if has_failed and getattr(error, "forge_is_fatal", False):
                 logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
                 raise error
         with self._lock:
-            # A value can overtake the response that says which call it belongs to.
-            self._lock.wait_for(lambda: not self._is_sending or all(each.item in feed.futures for each in outcomes))
-            return [(feed.futures.pop(each.item), each) for each in outcomes if each.item in feed.futures]
+            # An outcome can arrive before the sending thread has learned its task number and registered its future.
+            self._lock.wait_for(lambda: not self._is_sending or all(each.item in job.futures for each in outcomes))
+            return [(job.futures.pop(each.item), each) for each in outcomes if each.item in job.futures]
 
 
-def _identity(initializer: Packed) -> str:
+def _initializer_key(initializer: Packed) -> str:
     """Return a key that is equal for two initializers only if their code, arguments and variables are."""
     return initializer.digest + (initializer.snapshot.packed.digest if initializer.snapshot else "")
 

@@ -1,4 +1,17 @@
-"""Submits calls of Python functions as jobs of the kind `python`."""
+"""Submits calls of Python functions as jobs of the kind `python`.
+
+spec
+    The part of a request that describes the calls and what their workers need.
+host
+    Describes this process to workers that share its disk and interpreter: those of `local()` or, for the option
+    `in_place`, other machines (`SHARED_DISK`). Without a host, workers run in a sandbox and get copies of files.
+context
+    A JSON file that tells a worker what to inherit from this process. Only calls with equal contexts share workers.
+epoch
+    This process's imports between two module reloads.
+item
+    The packed form of a single call. A map's function is packed only once, as the *head* of all its items.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +54,8 @@ BATCH_SIZE_MAX = 1000
 NAME_CHARACTERS_MAX = 60
 #: How often other clients may take an open job's next task number before an addition fails.
 CONFLICTS_MAX = 1000
-#: The time limit of local calls: the longest that the hub accepts, since a process pool has none.
-HOST_TIME_LIMIT = "30d"
+#: The time limit of calls without a sandbox: the longest that the hub accepts, since a process pool has none.
+UNSANDBOXED_TIME_LIMIT = "30d"
 
 
 class Caller:
@@ -55,36 +68,36 @@ class Caller:
         if software and options.get("packages"):
             raise TypeError("`packages` cannot be added to an image or a conda environment; make them part of it")
         if software:
+            # An image or a conda environment has its own interpreter and packages.
             host = None
             pins_packages = False
         self.transport = transport
-        #: Set if the workers share this process's disk and interpreter. Otherwise they get copies, in a sandbox.
         self.host = host
-        #: The `in_place` of an earlier job that this caller continues.
-        self.in_place: Mapping[str, Any] | None = None
-        #: The options that go to the hub. Those that this side applies are moved into attributes.
+        #: Set only by `for_existing_job`: the fields `in_place` and `workdir` of that job's spec.
+        self.existing_in_place: Mapping[str, Any] | None = None
+        self.remote_workdir: str | None = None
+        #: The options that go to the hub. The options that the client applies are popped into attributes below.
         self.options = {name: value for name, value in options.items() if value is not None}
         self.batch_size: int | None = self.options.pop("batch_size", None)
+        #: Further variables or modules to send with the calls.
         self.send = _options.as_list(self.options.pop("send", ()))
         self.logs = self.options.pop("logs", None) is not False
         self.progress: bool | None = self.options.pop("progress", None)
         self.returns_exceptions = bool(self.options.pop("return_exceptions", False))
         self.inputs = listed(self.options.pop("inputs", None))
         self.workdir: PathLike | None = self.options.pop("workdir", None)
-        #: Where the workers of an earlier job that this caller continues have their working directory.
-        self.workdir_place: str | None = None
         self.outputs = {
             name: [output_path(self.folder(), path) for path in listed(self.options.pop(name, None))]
             for name in ("outputs", "optional_outputs")
         }
         #: Whether agents install the versions of packages that this process has.
-        self.pin = pins_packages
+        self.pins_packages = pins_packages
         self.packages: list[str] | None = None
         self.use_packages(self.options.pop("packages", None))
         if self.options.pop("in_place", False):
             self._run_in_place(options)
-        for name, given in software.items():
-            self.options[name] = _program.resolve(transport, name, given, _environment.python_version())
+        for name, requested in software.items():
+            self.options[name] = _program.resolve(transport, name, requested, _environment.python_version())
         if host:
             self._run_without_sandbox()
 
@@ -93,11 +106,11 @@ class Caller:
             if options.get(name) not in (None, False, "none"):
                 raise TypeError(f"`{name}` does not apply to calls that run in place")
         self.host = self.host or SHARED_DISK
-        self.pin = False
+        self.pins_packages = False
 
     def _run_without_sandbox(self) -> None:
         """Apply the defaults of a process pool, and reject the options that need a sandbox."""
-        self.options = {"time_limit": HOST_TIME_LIMIT, "network": True} | self.options
+        self.options = {"time_limit": UNSANDBOXED_TIME_LIMIT, "network": True} | self.options
         if self.options.get("verify") not in (None, "none", {"mode": "none"}):
             fix = "use `local(task_agents=3, isolate=True)`"
             raise InvalidRequestError("`verify` needs a sandbox for each copy of a call", "invalid_request", [fix])
@@ -106,26 +119,32 @@ class Caller:
             raise InvalidRequestError("`network=False` needs a sandbox", "invalid_request", [fix])
 
     @property
+    def is_sandboxed(self) -> bool:
+        return self.host is None
+
+    @property
     def is_on_this_machine(self) -> bool:
         return self.host not in (None, SHARED_DISK)
 
     def folder(self) -> Path:
-        """Return the local folder that the folder of a call stands for."""
-        if self.in_place:
-            return Path(self.in_place["folder"])
+        """Return the local folder in which calls start, either directly or in a copy of it."""
+        if self.existing_in_place:
+            return Path(self.existing_in_place["folder"])
         return Path(self.workdir or ".").expanduser().resolve()
 
     def use_packages(self, packages: Any) -> None:
         """Apply the option `packages`: False to pin nothing, True to pin what calls use, or further requirements."""
         if packages is not None:
-            self.pin = packages is not False
+            self.pins_packages = packages is not False
             self.packages = None if packages in (True, False) else _options.as_list(packages)
 
     def concurrency(self) -> int:
         """Return how many calls with these options the cluster can run at once, or 1 if none."""
-        # Have the hub plan a job with one empty call. Its items are an index, followed by a pickle of None.
-        nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
-        spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
+        # Have the hub plan a job with one empty call. A plan runs nothing, so the same bytes serve as its function.
+        pickled_none = b"N."
+        index = struct.pack("<3Q", 1, 0, len(pickled_none))  # The item count, and the item's start and end.
+        dummy = {"base64": base64.b64encode(index + pickled_none).decode()}
+        spec = {"python": _environment.python_version(), "function": dummy, "items": dummy}
         plan = self.transport.json(
             "POST",
             "/v1/plans",
@@ -157,33 +176,33 @@ class Caller:
         batch_size = min(math.ceil(len(items) / BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, items, batch_size) if items else None
 
-    def continuing(self, first: Mapping[str, Any]) -> Caller:
-        """Return a caller for further calls of the job whose spec is `first`. They run where and as its calls did."""
-        # Other jobs share this caller, and must not inherit from this one.
+    def for_existing_job(self, spec: Mapping[str, Any]) -> Caller:
+        """Return a caller whose calls run in the same folder and environment as the job submitted with `spec`."""
+        # Change a copy, because other jobs share `self`.
         caller = copy.copy(self)
-        if first.get("image") or first.get("conda"):
+        if spec.get("image") or spec.get("conda"):
             caller.host = None
-            caller.pin = False
-        caller.in_place = first.get("in_place")
-        if caller.in_place:
+            caller.pins_packages = False
+        caller.existing_in_place = spec.get("in_place")
+        if caller.existing_in_place:
             caller.host = SHARED_DISK
-            caller.pin = False
-        caller.outputs = {name: first[name] for name in self.outputs}
-        caller.workdir_place = first.get("workdir")
-        caller.options = self.options | {"env": first["env"]}
+            caller.pins_packages = False
+        caller.outputs = {name: spec[name] for name in self.outputs}
+        caller.remote_workdir = spec.get("workdir")
+        caller.options = self.options | {"env": spec["env"]}
         return caller
 
     def add(self, job: PythonCore, function: Any, iterables: Sequence[Iterable[Any]]) -> range:
-        """Add a map to an open job, with the packages of its first calls, and return the numbers of the new ones."""
+        """Add a map to an open job, with the packages that the job started with, and return the new calls' numbers."""
         request = job.status.get("request") or job.fetch_status()["request"]
-        first = request["spec"]
-        caller = self.continuing(first)
+        original_spec = request["spec"]
+        caller = self.for_existing_job(original_spec)
         name = name_of(function)
         sender = Sender(caller, self.transport.waiting())
-        sender.fields |= {name: first.get(name) for name in ("packages", "wheels")}
-        if job.is_attached and first.get("modules"):
-            # Another process has submitted the job, so the calls get the inputs that it has uploaded.
-            sender.inputs.keep(job.transport, first)
+        sender.fields |= {field: original_spec.get(field) for field in ("packages", "wheels")}
+        if job.is_attached and original_spec.get("modules"):
+            # Another process has submitted the job, so reuse its input files, which the manifest `modules` lists.
+            sender.inputs.keep(job.transport, original_spec)
         items = sender.packer.pack_map(function, iterables)
         job.imported |= sender.imported
         job.classes |= sender.tracker.classes
@@ -206,123 +225,129 @@ class Sender:
 
     Attributes
     ----------
-    pool : str or None
-        Set for an executor. Only calls with the same value share workers.
+    pool_key : str or None
+        Set for an executor, and for a retry with an initializer. Only calls with equal keys share workers.
     fields : dict
-        Further fields of each spec.
+        Fields that are added to each spec, and override the computed ones.
+    remote_workdir : str
+        The path of the copy of the option `workdir` on a worker, or empty if the calls have none.
     workers : WorkerGroup
         The workers that run the calls. By default, those of the client.
     """
 
     def __init__(
-        self, caller: Caller, transport: Transport, pool: str | None = None, is_executor: bool = False
+        self, caller: Caller, transport: Transport, pool_key: str | None = None, is_executor: bool = False
     ) -> None:
         self._caller = caller
         self.transport = transport
-        self.pool = pool
+        self.pool_key = pool_key
         self.workers = _workers.of_client(caller.transport)
         self._folder = caller.folder()
-        #: The working directory's path on a worker, or empty if calls have none.
-        self.workdir_place = caller.workdir_place or ""
-        if caller.workdir and not caller.host:
-            self.workdir_place = mirrored(str(self._folder))
+        self.remote_workdir = caller.remote_workdir or ""
+        if caller.workdir and caller.is_sandboxed:
+            self.remote_workdir = mirrored(str(self._folder))
         self.fields = self._folder_fields()
         self.env: dict[str, str] | None = caller.options.get("env")
         if "in_place" in self.fields:
+            # The workers are on other machines, so this process's environment variables have to be sent.
             self.env = SHARED_DISK.environment() | dict(self.env or {})
         self.inputs = self._find_inputs()
-        #: The modules that the calls need.
+        #: The modules that the calls need. The tracker adds to this set while calls are packed.
         self.imported: set[str] = set()
         self.tracker = Tracker(self.imported, self.inputs, caller.send)
         self.packer = Packer(self.tracker, functools.partial(caller.describe_process, is_executor))
-        self._shipper = Shipper(transport, is_open=pool is not None)
-        #: The manifest entries of the inputs, once they have been uploaded.
-        self._uploaded: list[dict[str, Any]] | None = None
-        self._setup: _Setup | None = None
+        self._shipper = Shipper(transport, is_open=pool_key is not None)
+        #: The manifest entries of the inputs, or None until the inputs have been uploaded.
+        self._input_entries: list[dict[str, Any]] | None = None
+        self._last_setup: _Setup | None = None
 
     def _folder_fields(self) -> dict[str, Any]:
         """Return the fields of a spec that say where calls run, and which of their files are kept."""
         caller = self._caller
-        if caller.host is SHARED_DISK and not caller.in_place:
+        starts_in_place_job = caller.host is SHARED_DISK and not caller.existing_in_place
+        if starts_in_place_job:
             user = self.transport.json("GET", "/v1/users/self")["id"]
-            return {"in_place": SHARED_DISK.mark(self._folder, user)}
-        if caller.host:
+            return {"in_place": SHARED_DISK.write_marker(self._folder, user)}
+        if not caller.is_sandboxed:
             return {}
-        return {**caller.outputs, "workdir": self.workdir_place} if self.workdir_place else dict(caller.outputs)
+        return {**caller.outputs, "workdir": self.remote_workdir} if self.remote_workdir else dict(caller.outputs)
 
     def _find_inputs(self) -> Inputs:
         """Return the files to send, which are none if the calls run in the folder itself."""
         caller = self._caller
         outputs = [path for paths in caller.outputs.values() for path in paths]
-        if caller.host:
+        if not caller.is_sandboxed:
             prepare_in_place(caller.inputs, [os.path.join(caller.workdir or "", path) for path in outputs])
             return Inputs((), ())
         return Inputs(caller.inputs, outputs, _roots.in_main_project, self._folder if caller.workdir else None)
 
     def _set_up(self, epoch: _imports.Epoch) -> _Setup:
-        """Upload the project and the inputs, unless earlier calls have needed the same modules."""
+        """Upload the project and the inputs, or reuse the last upload if its epoch and modules are the same."""
         imported = set(self.imported)
-        if self._setup and (self._setup.epoch, self._setup.imported) == (epoch, imported):
-            return self._setup
+        if self._last_setup and (self._last_setup.epoch, self._last_setup.imported) == (epoch, imported):
+            return self._last_setup
         caller = self._caller
-        # Workers are shared only between jobs with equal contexts, so a pool or a reload gets its own.
-        context: dict[str, Any] = self.packer.inherited | {"pool": self.pool, "reloads": epoch.number}
-        if caller.host and not caller.pin:
+        # These two keys give each pool and each epoch separate workers.
+        context: dict[str, Any] = self.packer.inherited | {"pool": self.pool_key, "reloads": epoch.number}
+        if caller.host and not caller.pins_packages:
             environment = _environment.minimal()
             context |= caller.host.modules(imported, context["path"])
-            # These workers read the files later, when any of them may have been edited.
+            # Workers read modules from this disk later, maybe after an edit, so send every source as it was imported.
             sources = epoch.sources(imported, only_edited=False)
         else:
             requirements = caller.packages or ()
             environment = _environment.capture(
-                imported, pin=caller.pin, requirements=requirements, loaded=epoch.sources_by_path
+                imported, pin=caller.pins_packages, requirements=requirements, loaded=epoch.sources_by_path
             )
+            # Workers import from uploaded copies of the current files, and not from this process's `sys.path`.
             context["path"] = []
             sources = epoch.sources(imported, only_edited=True)
         fields = self._upload_files(environment, context) | self._package_fields(environment)
         packed_sources = Pickler(Spool(), set()).pack(sources, "the source") if sources else None
-        self._setup = _Setup(epoch, imported, fields, packed_sources)
-        return self._setup
+        self._last_setup = _Setup(epoch, imported, fields, packed_sources)
+        return self._last_setup
 
     def _upload_files(self, environment: Environment, context: dict[str, Any]) -> dict[str, Any]:
-        """Upload the project, the inputs and the `context` that a worker adopts, and return their fields of a spec."""
+        """Upload the project, the inputs and the context, and return the spec fields that refer to them."""
         fields: dict[str, Any] = {}
         context = context | {"import_path": environment.import_path, "outputs": self.inputs.outputs}
-        is_sandboxed = self._caller.host is None
-        if is_sandboxed:
-            fields = {"cwd": self._place(), "client": self._describe_client(environment)}
-            context |= self._describe_copies(environment, fields["client"])
+        if self._caller.is_sandboxed:
+            fields = {"cwd": self._remote_cwd(), "client": self._describe_client(environment)}
+            context |= self._path_translation(environment, fields["client"])
 
-        if self._uploaded is None:
-            self._uploaded = self.inputs.upload(self.transport)
-        has_workdir = bool(self.workdir_place)
-        entries = environment.entries(self._place(), self.inputs, self._uploaded, has_workdir, self._volumes())
-        own_files = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
-        fields["modules"] = self._shipper.manifest(own_files, entries, environment.blobs(entries))
+        if self._input_entries is None:
+            self._input_entries = self.inputs.upload(self.transport)
+        has_workdir = bool(self.remote_workdir)
+        cwd = self._remote_cwd()
+        entries = environment.entries(cwd, self.inputs, self._input_entries, has_workdir, self._volumes())
+        runtime_files = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
+        # Despite its name, `modules` is the manifest of all of a worker's files.
+        fields["modules"] = self._shipper.manifest(runtime_files, entries, environment.blobs(entries))
+        # A placeholder stands for a project file that is not sent.
         fields["placeholders"] = any(entry.get("type") == "placeholder" for entry in entries)
         return fields
 
-    def _place(self) -> str:
+    def _remote_cwd(self) -> str:
         """Return the path, among the job's files, of the copy of the folder in which calls start."""
-        return self.workdir_place or mirrored(str(self._folder))
+        return self.remote_workdir or mirrored(str(self._folder))
 
     def _volumes(self) -> list[str]:
         return [volume.partition(":")[0] for volume in listed(self._caller.options.get("volumes"))]
 
     def _describe_client(self, environment: Environment) -> dict[str, Any]:
         """Return the `client` of a spec: the paths that the copies have here, and the virtual environment."""
-        client = environment.client_paths({str(self._folder): self.workdir_place} if self.workdir_place else {})
+        client = environment.client_paths({str(self._folder): self.remote_workdir} if self.remote_workdir else {})
         if environment.venv and not self._has_earlier_packages():
             client["venv"] = environment.venv
         return client
 
-    def _describe_copies(self, environment: Environment, client: dict[str, Any]) -> dict[str, Any]:
+    def _path_translation(self, environment: Environment, client: dict[str, Any]) -> dict[str, Any]:
         """Return the part of a worker's context with which it translates this machine's paths into its own."""
         return {
             "roots": environment.roots,
             "separator": os.sep,
             "has_volumes": bool(self._volumes()),
-            "place": self._place(),
+            "place": self._remote_cwd(),
             "folders": client["folders"],
         }
 
@@ -343,7 +368,7 @@ class Sender:
         caller = self._caller
         if caller.batch_size is not None:
             batch_size = caller.batch_size
-        elif self.workdir_place or self.inputs.outputs:
+        elif self.remote_workdir or self.inputs.outputs:
             # Files are collected for each task, so each call needs a task of its own.
             batch_size = 1
 
@@ -353,19 +378,20 @@ class Sender:
             body["after"] = with_argument_jobs(body.get("after", ()), spec)
             return self.transport.json("POST", "/v1/jobs", body=body)
 
-        return self._handle(self.post(submit, name, items), len(items))
+        return self._new_handle(self.post(submit, name, items), len(items))
 
-    def _handle(self, status: Mapping[str, Any], call_count: int) -> PythonJob[Any]:
+    def _new_handle(self, status: Mapping[str, Any], call_count: int) -> PythonJob[Any]:
         """Return the handle of a job that has just been submitted."""
         caller = self._caller
         handle = PythonJob[Any](self.transport, status)
         job = python_core_of(handle)
-        job.own(None if status.get("open") else call_count, caller.logs, self.pool is not None)
+        final_count = None if status.get("open") else call_count
+        job.mark_submitted(final_count, shows_output=caller.logs, serves_executor=self.pool_key is not None)
         job.next_task = call_count
         job.progress = caller.progress
         job.returns_exceptions = caller.returns_exceptions
         self.set_destination(job)
-        job.is_in_place = caller.host is not None
+        job.is_in_place = not caller.is_sandboxed
         job.imported = self.imported
         job.classes = self.tracker.classes
         job.caller = caller
@@ -373,7 +399,7 @@ class Sender:
 
     def set_destination(self, job: PythonCore) -> None:
         """Have a job's files come back to this machine."""
-        if self.workdir_place:
+        if self.remote_workdir:
             job.workdir = WorkdirDestination(self._folder)
         elif self.inputs.outputs:
             job.destination = OutputDestination(self._folder, self.inputs.outputs)
@@ -383,7 +409,8 @@ class Sender:
 
         def append(spec: dict[str, Any]) -> Any:
             body = _options.place({"spec": spec}, {"env": self.env})
-            # `first` makes the request safe to repeat. If another client has taken that number, the hub names the next.
+            # Naming the first new task's number makes the request safe to repeat. If another client has taken that
+            # number, the hub answers with a conflict that has the next free number.
             body |= {"first": job.next_task, "nonce": os.urandom(16).hex()}
             conflict_count = 0
             while True:
@@ -402,10 +429,10 @@ class Sender:
         return tasks
 
     def post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
-        """Upload what some calls need, and pass their spec to `send`.
+        """Upload what some calls need, pass their spec to `send`, and return the hub's response.
 
-        The hub may have deleted a file along with the last job that used it. If it lacks one, this tries again with the
-        modules uploaded afresh, and then with everything.
+        The hub may have deleted an uploaded file along with the last job that used it. If the hub reports a missing
+        file, the second attempt uploads the modules again, and the third uploads everything again.
         """
         for forget in (self._forget_modules, self.forget_uploads):
             try:
@@ -428,16 +455,20 @@ class Sender:
 
     def _upload(self, name: str, items: Sequence[Item]) -> dict[str, Any]:
         """Upload calls of one epoch with all that they need, and return their spec."""
-        head = self.packer.head
+        head = self.packer.map_function
         epoch = _epoch_of(head.packed if head else items[0])
         setup = self._set_up(epoch)
-        common = {"head": head.packed if head else None, "initializer": self.packer.initializers.get(epoch)}
+        common_pickles = {
+            "head": head.packed if head else None,
+            "initializer": self.packer.initializers.get(epoch),
+            "sources": setup.sources,
+        }
         spec = self._shipper.calls(
-            common | {"sources": setup.sources},
+            common_pickles,
             items,
             head.parameter_names if head else (),
             is_head_a_name=bool(head and head.is_name),
-            is_pool=self.pool is not None,
+            is_pool=self.pool_key is not None,
             logging=_logging.describe(),
             libraries=self._libraries(epoch),
         )
@@ -454,13 +485,13 @@ class Sender:
     def _forget_modules(self) -> None:
         self.transport.link.manifests.clear()
         self.transport.link.packages.clear()
-        self._setup = None
+        self._last_setup = None
 
     def forget_uploads(self) -> None:
         """Assume that the hub has none of the files that were sent so far."""
         self._shipper.forget()
         self._forget_modules()
-        self._uploaded = None
+        self._input_entries = None
 
 
 def _epoch_of(item: Item) -> _imports.Epoch:
@@ -469,7 +500,7 @@ def _epoch_of(item: Item) -> _imports.Epoch:
 
 
 def with_argument_jobs(after: Iterable[dict[str, Any]], spec: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Add the jobs that calls take as arguments to a job's dependencies. Those have to succeed, even in `after_any`."""
+    """Add the jobs that calls take as arguments to a job's dependencies. They must succeed, even in `after_any`."""
     by_job = {dependency["job"]: dependency for dependency in after}
     by_job |= {job: {"job": job} for job in spec["argument_jobs"]}
     return list(by_job.values())

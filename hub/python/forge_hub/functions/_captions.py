@@ -25,13 +25,13 @@ INTEGER_BITS_MAX = 256
 #: This protocol has no frames, which leaves room for a caption among the values that are stored inline.
 NUMBER_PROTOCOL = 3
 
-_NOT_PLAIN = object()
-_NUMBERED = tuple(f"arg{position}" for position in range(ARGUMENTS_MAX))
+_NOT_SCALAR = object()
+_FALLBACK_NAMES = tuple(f"arg{position}" for position in range(ARGUMENTS_MAX))
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def parameter_names(function: Any) -> tuple[str, ...]:
-    """Return a name for each positional argument. `inspect.signature` is too slow for a loop of submits."""
+    """Return the unbound positional parameters, padded with names like `arg2`. `inspect.signature` is too slow."""
     bound_count = 0
     if type(function) is functools.partial:
         bound_count = len(function.args)
@@ -42,9 +42,9 @@ def parameter_names(function: Any) -> tuple[str, ...]:
     if type(function) is types.FunctionType:
         function = getattr(function, "__wrapped__", function)
     if type(function) is not types.FunctionType:
-        return _NUMBERED
+        return _FALLBACK_NAMES
     names = function.__code__.co_varnames[bound_count : function.__code__.co_argcount]
-    return names + _NUMBERED[len(names) :]
+    return names + _FALLBACK_NAMES[len(names) :]
 
 
 def of_arguments(names: Sequence[str], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -55,11 +55,11 @@ def of_arguments(names: Sequence[str], args: Sequence[Any], kwargs: Mapping[str,
             arguments |= {key: entry for key, entry in value.items() if type(key) is str and key not in arguments}
     shown = {}
     for name, value in arguments.items():
-        plain = value if issubclass(type(value), PurePath) else _plain(value)
-        if plain is not _NOT_PLAIN and len(text := str(plain)) <= ARGUMENT_CHARACTERS_MAX:
-            # The parameter `item` is the call's number.
+        scalar = value if issubclass(type(value), PurePath) else _as_scalar(value)
+        if scalar is not _NOT_SCALAR and len(text := str(scalar)) <= ARGUMENT_CHARACTERS_MAX:
+            # The table already has a column `item`, for the call's number.
             shown["item_" if name == "item" else name] = text
-    return _line(shown)
+    return _json_line(shown)
 
 
 def of_scalar_calls(names: Sequence[str], calls: Sequence[tuple[Any, ...]]) -> Iterable[bytes]:
@@ -75,32 +75,33 @@ def of_scalar_calls(names: Sequence[str], calls: Sequence[tuple[Any, ...]]) -> I
 def dump(job: Any, value: Any) -> list[Any]:
     """Return the parts of a value's pickle, followed by a caption if it is a number or a flat dictionary.
 
-    This replaces the method `dump` of the worker's `job`, whose class still has the original.
+    This function is installed as `job.dump` on a worker, so the original method is `type(job).dump`.
     """
-    plain = _plain(value)
+    scalar = _as_scalar(value)
     caption = b""
-    if type(plain) in (int, float):
-        caption = b"\n%r" % plain
-        if plain is value:
+    if type(scalar) in (int, float):
+        caption = b"\n%r" % scalar
+        if scalar is value:
+            # A built-in number, unlike a NumPy scalar, needs no special pickler.
             return [pickle.dumps(value, NUMBER_PROTOCOL) + caption]
     elif issubclass(type(value), dict) and len(value) <= BYTES_MAX:
-        fields = {name: _plain(field) for name, field in dict.items(value)}
-        if all(type(name) is str and field is not _NOT_PLAIN for name, field in fields.items()):
-            caption = _line(fields)
+        fields = {name: _as_scalar(field) for name, field in dict.items(value)}
+        if all(type(name) is str and field is not _NOT_SCALAR for name, field in fields.items()):
+            caption = _json_line(fields)
     return [*type(job).dump(job, value), caption]
 
 
-def _plain(value: Any) -> Any:
-    """Return a small scalar as a built-in type, and `_NOT_PLAIN` for anything else."""
+def _as_scalar(value: Any) -> Any:
+    """Return a small scalar as a built-in type, and `_NOT_SCALAR` for anything else."""
     if type(value).__module__ == "numpy" and getattr(value, "shape", None) == () and hasattr(value, "item"):
         value = value.item()
     if type(value) is int:
-        return value if value.bit_length() <= INTEGER_BITS_MAX else _NOT_PLAIN
+        return value if value.bit_length() <= INTEGER_BITS_MAX else _NOT_SCALAR
     if type(value) is str:
-        return value if len(value) <= BYTES_MAX else _NOT_PLAIN
-    return value if value is None or type(value) in (bool, float) else _NOT_PLAIN
+        return value if len(value) <= BYTES_MAX else _NOT_SCALAR
+    return value if value is None or type(value) in (bool, float) else _NOT_SCALAR
 
 
-def _line(cells: Mapping[str, Any]) -> bytes:
+def _json_line(cells: Mapping[str, Any]) -> bytes:
     text = _encode(cells)
     return b"\n" + text.encode() if cells and len(text) <= BYTES_MAX else b""

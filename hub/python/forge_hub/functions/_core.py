@@ -1,4 +1,7 @@
-"""What this process knows about a job of Python calls, behind its `PythonJob`."""
+"""What this process knows about a job of Python calls, behind its `PythonJob`.
+
+A job is *attached* if this process has looked it up, as `Client.job` does, instead of submitting it.
+"""
 
 from __future__ import annotations
 
@@ -24,45 +27,50 @@ class PythonCore(TaskCore):
 
     def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
         super().__init__(transport, status)
+        #: Whether the job's result is the value of its only call, and not a list.
         self.is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
+        #: The total number of calls. None until it is known, as for an open job.
         self.known_count: int | None = None
         #: The number of the next call to be added, unless another client has added some.
         self.next_task: int = status["progress"]["total"]
         #: Whether this process has submitted the job, or has been told to trust its owner.
         self.is_trusted = False
-        #: Whether this process knows the job only by its ID, and not from having submitted it.
         self.is_attached = True
         #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
         self.author = (status.get("owner_id"), status.get("owner"))
-        #: Whether it serves an executor, all of its values have been read, and its calls run without copies of files.
-        self.is_pool = False
-        self.is_read = False
+        self.serves_executor = False
+        self.has_read_all_outcomes = False
+        #: Whether the calls run in the user's folder itself, and not in a sandbox with copies of files.
         self.is_in_place = False
-        self._warnings: set[str] = set()
-        self.output: Output | None = Output(self.transport, self.id, not self.is_single)
+        self._warned_topics: set[str] = set()
+        #: Shows what the calls print. None if that is not to be shown.
+        self.output: Output | None = Output(self.transport, self.id, is_numbered=not self.is_single)
+        #: Where the calls' output files are saved on this machine.
         self.destination: OutputDestination | None = None
-        #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
+        #: The `Caller` that adds or retries calls. For an attached job, it has none of the job's options.
         self.caller: Any = None
+        #: The names of the modules that the calls need, and so may their values.
         self.imported: set[str] = set()
-        #: The user's classes whose instances its values may hold.
+        #: The user's classes whose instances the values may hold.
         self.classes: weakref.WeakSet[type] = weakref.WeakSet()
         self.returns_exceptions = False
 
-    def own(self, count: int | None, logs: bool, is_pool: bool) -> None:
-        """Record how this process has submitted the job."""
+    def mark_submitted(self, call_count: int | None, shows_output: bool, serves_executor: bool) -> None:
+        """Record that this process has submitted the job. `call_count` is None for an open job."""
         self.is_trusted = True
         self.is_attached = False
-        self.known_count = count
-        self.is_pool = is_pool
-        self.output = Output(self.transport, self.id, not (self.is_single or is_pool)) if logs else None
+        self.known_count = call_count
+        self.serves_executor = serves_executor
+        is_numbered = not (self.is_single or serves_executor)
+        self.output = Output(self.transport, self.id, is_numbered) if shows_output else None
 
     def warn_once(self, topic: str, message: str) -> None:
-        if topic not in self._warnings:
-            self._warnings.add(topic)
+        if topic not in self._warned_topics:
+            self._warned_topics.add(topic)
             warn(message)
 
-    def hand_over(self, job: PythonCore) -> None:
-        """Give another handle, of this job or of its retry, what only this process knows about the job."""
+    def copy_local_state_to(self, job: PythonCore) -> None:
+        """Copy the state that the hub does not store to `job`, which is another handle of this job, or its retry."""
         job.is_trusted = self.is_trusted
         job.caller = self.caller
         job.returns_exceptions = self.returns_exceptions

@@ -1,4 +1,8 @@
-"""Builds the exception of a call that has no value, with the hints that lead to a fix."""
+"""Builds the exception of a call that has no value, with the hints that lead to a fix.
+
+`item` is a call's number in its job. A call's *record* is what its worker has written: a value, an exception or a
+failure. A *row* is the call's entry in the hub's table of tasks.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ class PlainUnpickler(pickle.Unpickler):
 def raised(
     job: PythonCore, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
 ) -> BaseException:
-    """Return what a call has raised, with a `CallError` as its cause, or else just that `CallError`."""
+    """Return a call's `pickled` exception with a `CallError` as its cause, or only the `CallError` if that fails."""
     traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
     shortened = _LIBRARY_FRAMES.sub(_count_frames, traceback)
     error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{shortened}".rstrip())
@@ -62,13 +66,13 @@ def raised(
     error.message = message
     error.traceback = traceback
     error.fixes += _fixes_for(job, f"{type_name}: {message}\n{traceback}")
-    # A job that release 0.2 has verified has such pickles, each of which is only one machine's word.
+    # Never load an exception of a verified job, since no second machine has checked it. Release 0.2 stores them.
     if pickled is None or "verification" in job.status:
         return error
     with contextlib.suppress(Exception):
         original = _returned.load(job, pickled)
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
-        if isinstance(original, BaseException if job.is_pool else Exception):
+        if isinstance(original, BaseException if job.serves_executor else Exception):
             return _chained(original, error)
     return error
 
@@ -99,7 +103,7 @@ def _count_frames(frames: re.Match[str]) -> str:
     return f"  [{count} frames in libraries]\n"
 
 
-def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
+def error_from_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
     """Return the error of a call that has no record. In a verified job, no failed call has one."""
     if row["cause"] == "exception":
         type_name, _, message = row["detail"].removeprefix("raised ").partition(": ")
@@ -111,17 +115,18 @@ def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
     return error
 
 
-def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
-    """Return the error that says `what` happened to a call. Its most specific hints come last."""
+def call_error(job: PythonCore, item: int, cause: str, problem: str, row: Mapping[str, Any] | None = None) -> CallError:
+    """Return the error "call N of job J `problem`", whose code is `cause`. The most specific hints come last."""
     fixes = [_next_steps(job.id, item)]
-    if not (job.is_single or job.is_pool) and job.known_count != 1:
+    is_map = not (job.is_single or job.serves_executor)
+    if is_map and job.known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
     subject = "the call" if job.is_single else f"call {item}"
-    kind = WorkerError if cause in _WORKER_CAUSES else CallError
-    error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
+    error_class = WorkerError if cause in _WORKER_CAUSES else CallError
+    error = error_class(f"{subject} of job {job.id} {problem}", cause, fixes, job.id)
     error.item = item
     error.fixes += hints(row or _REMEDIES.get(cause, {}))
-    error_origins[error] = job
+    error_origins[error] = job  # For `Client.job(error)`.
     return error
 
 

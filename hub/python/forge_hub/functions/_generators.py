@@ -42,7 +42,7 @@ def global_name(obj: Any) -> str | None:
 
 
 def _held_by(values: list[Any]) -> list[Any]:
-    """Return these values, and what the containers and the user's objects among them hold."""
+    """Return `values` and all that they hold, searching containers, closures, defaults and the user's objects."""
     found: dict[int, Any] = {}
     pending = list(values)
     while pending:
@@ -53,7 +53,7 @@ def _held_by(values: list[Any]) -> list[Any]:
         kind = type(value)
         if kind is types.FunctionType:
             pending += [value.__closure__, value.__defaults__, value.__kwdefaults__]
-        elif kind in (list, tuple, dict, types.CellType, functools.partial) or _code.is_own(kind.__module__):
+        elif kind in (list, tuple, dict, types.CellType, functools.partial) or _code.is_user_module(kind.__module__):
             pending += gc.get_referents(value)
     return list(found.values())
 
@@ -61,15 +61,18 @@ def _held_by(values: list[Any]) -> list[Any]:
 def warn_of_copies(values: list[Any], what: str, is_for_one_call: bool) -> None:
     """Warn if several calls get a copy of a generator that these values hold.
 
+    `what` describes the pickle that contains the values, and `is_for_one_call` is false if several calls load it.
     The objects of libraries are not searched, because many fitted models keep a generator that they no longer use.
     """
     for generator in filter(is_generator, _held_by(values)):
         if global_name(generator):
-            continue
+            continue  # A library's global generator is pickled by name, and not copied.
         if is_for_one_call and generator not in _sent:
             # One copy is harmless, so wait for a second call with the same generator.
             _sent.append(generator)
             continue
-        names = (f"`{name}`" for name, value in list(vars(sys.modules[_code.SCRIPT]).items()) if value is generator)
-        which = next(names, "in the function or its arguments" if is_for_one_call else f"in {what}")
+        if name := _code.name_in_script(generator):
+            which = f"`{name}`"
+        else:
+            which = "in the function or its arguments" if is_for_one_call else f"in {what}"
         warn(f"the random generator {which} is copied, so {SEED_EACH_CALL}")

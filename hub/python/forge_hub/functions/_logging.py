@@ -34,7 +34,7 @@ def describe() -> dict[str, Settings]:
 
 
 def _describe_logger(logger: logging.Logger) -> Settings:
-    handlers = [_describe_handler(handler) for handler in _visible_handlers(logger)]
+    handlers = [_describe_handler(handler) for handler in _handlers_to_mirror(logger)]
     return {
         "level": int(logger.level),
         "propagate": logger.propagate,
@@ -43,8 +43,12 @@ def _describe_logger(logger: logging.Logger) -> Settings:
     }
 
 
-def _visible_handlers(logger: logging.Logger) -> list[logging.Handler]:
-    """Return the handlers that print. A worker cannot reach the others, so one of them prints if none else would."""
+def _handlers_to_mirror(logger: logging.Logger) -> list[logging.Handler]:
+    """Return the handlers of a logger that a worker imitates: normally those that print to stdout or stderr.
+
+    A worker cannot reach other destinations, such as files. If the logger has only such handlers, and its records reach
+    no ancestor's handler, return the first handler so that the worker prints the records instead of losing them.
+    """
     if printing := [handler for handler in logger.handlers if _stream_name(handler)]:
         return printing
     ancestor = logger
@@ -98,20 +102,22 @@ class _Mirror(logging.Handler):
         if any(map(_stream_name, self._logger.handlers)):
             return
         stream = getattr(sys, self._stream_name)
-        bars = sys.modules.get("tqdm")
+        tqdm = sys.modules.get("tqdm")
         try:
-            with bars.tqdm.external_write_mode(stream) if bars else contextlib.nullcontext():
+            # Keep the record from garbling a progress bar.
+            with tqdm.tqdm.external_write_mode(stream) if tqdm else contextlib.nullcontext():
                 stream.write(self.format(record) + "\n")
         except Exception:
             self.handleError(record)
 
 
 def adopt(described: dict[str, Settings]) -> None:
-    """Apply what has changed since the last time, so that a level which a call has set stays until then."""
+    """Configure each logger whose settings have changed. Other loggers keep any level that a call has set."""
     for name in described.keys() | _adopted.keys():
         settings = described.get(name, _DEFAULT)
-        # A library may reset its logger when it is imported.
-        version = (settings, name.partition(".")[0] in sys.modules)
+        # A library may reset its logger when it is imported, so its import counts as a change.
+        is_package_imported = name.partition(".")[0] in sys.modules
+        version = (settings, is_package_imported)
         if _adopted.get(name) != version:
             _adopted[name] = version
             _configure(logging.getLogger(name), settings)
@@ -126,7 +132,8 @@ def _configure(logger: logging.Logger, settings: Settings) -> None:
         logger.addHandler(_Mirror(logger, handler))
     if logger is logging.root:
         logging.disable(settings["disabled_level"])
-        # `logging.warning` and its like add a handler if there is none, which would hide the client's new format.
+        # `logging.warning` and the like add a printing handler if the root has none. Remove any such handler, because
+        # the mirrors of the client's handlers stay silent while it exists.
         for handler in list(logger.handlers):
             if settings["handlers"] and _stream_name(handler):
                 logger.removeHandler(handler)
@@ -142,6 +149,7 @@ def allowing_basic_config() -> Iterator[None]:
     mirrors = [handler for handler in logging.root.handlers if isinstance(handler, _Mirror)]
     last_resort = logging.lastResort
     _remove_mirrors(logging.root)
+    # Until the initializer adds a handler, its records are still printed in the client's format.
     logging.lastResort = mirrors[0] if mirrors else last_resort
     try:
         yield

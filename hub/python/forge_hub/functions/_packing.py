@@ -1,4 +1,8 @@
-"""Copies calls at the moment of their submission, without using the network."""
+"""Copies calls at the moment of their submission, without using the network.
+
+To *pack* a call is to turn it into an `Item`: a pickle with a snapshot of the variables that it needs or, in a map
+whose function is pickled only once, a plain tuple of scalar arguments.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,9 @@ from ..errors import InvalidRequestError
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from . import _captions
 from ._pickling import Packed, Pickler, Ref
-from ._shipping import OWN_BLOB_BYTES_MIN, Item
+from ._shipping import SEPARATE_BLOB_BYTES_MIN, Item
 from .state import _imports
-from .state._code import is_global
+from .state._code import has_global_name
 from .state._tracker import CallPickler, Tracker
 
 ITEMS_MAX = 10_000_000
@@ -29,8 +33,8 @@ _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 
 
 @dataclasses.dataclass
-class Head:
-    """The function that all calls of a map have. Their own pickles continue where its `pickler` has stopped."""
+class MapFunction:
+    """The function of a map, pickled once. Each call's pickle can refer to the objects in the memo of `pickler`."""
 
     pickler: Pickler
     packed: Packed
@@ -48,14 +52,14 @@ class Packer:
         self._describe_process = describe_process
         #: What workers inherit, as of the first call.
         self.inherited: dict[str, Any] = {}
-        #: See `Pickler`.
+        #: Overrides how an object is pickled. See `Pickler`.
         self.reduce: Callable[[Any], Any] | None = None
         self.spool = Spool()
-        self.head: Head | None = None
+        self.map_function: MapFunction | None = None
         #: The initializer's pickle for each epoch that has calls.
         self.initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
         #: The long strings among the last call's arguments, by position, each with its `Ref` if it has recurred.
-        self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
+        self._last_long_strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
 
     def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
         """Copy what each worker calls first, unless that has been done for the epoch of this call."""
@@ -75,25 +79,26 @@ class Packer:
         kwargs: dict[str, Any],
         what: str,
         as_given: tuple[tuple[Any, ...], dict[str, Any]] | None = None,
-        kept_files: list[Any] | None = None,
+        stored_files: list[Any] | None = None,
     ) -> Item:
-        """Return a copy of a call.
+        """Return a copy of a call. `what` describes the call in error messages.
 
-        If `function` wraps the user's call, as a chunk or a batch of joblib does, `as_given` has the user's own
-        arguments and keywords. `kept_files` has the call's own input files from an earlier job.
+        If `function` is a wrapper that runs a chunk or a joblib batch, `as_given` has the arguments and keywords of the
+        user's first call in it. A retry passes `stored_files`, the call's input files from the original job.
         """
-        users_args, users_kwargs = as_given or (args, kwargs)
-        own_files = kept_files or self._select_files(function, users_args, users_kwargs)
-        if self.head and not own_files and all(map(_is_scalar, args)):
+        user_args, user_kwargs = as_given or (args, kwargs)
+        input_files = stored_files or self._select_files(function, user_args, user_kwargs)
+        if self.map_function and not input_files and all(map(_is_scalar, args)):
             # The map's function has been packed, and scalars are sent as they are.
             return args
         if as_given:
-            values = [*users_args, *users_kwargs.values()]
+            values = [*user_args, *user_kwargs.values()]
         else:
-            args = tuple(map(self._shared_if_constant, args, itertools.count()))
+            args = tuple(map(self._ref_if_repeated, args, itertools.count()))
             values = [function, *args, *kwargs.values()]
+        # Objects that other calls may have too come first in the pickle, so that their bytes are uploaded only once.
         packed = self._pickle((_likely_shared(values), function, args, kwargs), what)
-        packed.files = own_files
+        packed.files = input_files
         packed.caption = _captions.of_arguments(_captions.parameter_names(function), args, kwargs)
         return packed
 
@@ -106,35 +111,35 @@ class Packer:
     def _pickle(self, call: tuple[Any, ...], what: str) -> Packed:
         pickler = self._pickler()
         pickler.is_for_one_call = True
-        if self.head:
-            pickler.follow(self.head.pickler)
+        if self.map_function:
+            pickler.follow(self.map_function.pickler)
         # All calls of a map have the variables as they were when its function was packed.
-        return pickler.pack_call(call, what, may_have_changed=self.head is None)
+        return pickler.pack_call(call, what, may_have_changed=self.map_function is None)
 
-    def _shared_if_constant(self, value: Any, position: int) -> Any:
-        """Replace a long string that recurs between calls by a shared value. No call can change it."""
-        last, ref = self._strings.pop(position, (None, None))
-        if type(value) not in (bytes, str) or len(value) < OWN_BLOB_BYTES_MIN:
+    def _ref_if_repeated(self, value: Any, position: int) -> Any:
+        """Replace a long string by a shared `Ref` if the previous call had the same string at this position."""
+        previous, ref = self._last_long_strings.pop(position, (None, None))
+        if type(value) not in (bytes, str) or len(value) < SEPARATE_BLOB_BYTES_MIN:
             return value
-        if value is not last:
-            self._strings[position] = (value, None)
+        if value is not previous:
+            self._last_long_strings[position] = (value, None)
             return value
         ref = ref or Ref(value)
-        self._strings[position] = (value, ref)
+        self._last_long_strings[position] = (value, ref)
         return ref
 
-    def pack_head(self, function: Any) -> None:
-        """Copy the function that all calls have."""
+    def pack_map_function(self, function: Any) -> None:
+        """Pickle the function of a map once, for all of its calls."""
         pickler = self._pickler()
         packed = pickler.pack_call(function, "the function, or a variable that it uses,")
-        self.head = Head(pickler, packed, is_global(function), _captions.parameter_names(function))
+        self.map_function = MapFunction(pickler, packed, has_global_name(function), _captions.parameter_names(function))
 
     def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
-        """Pack a call for each item, while holding only one of them in memory."""
+        """Pack a call for each tuple of arguments from `iterables`, which are consumed one item at a time."""
         self.spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
-        # The function is pickled once, unless a generator could change what it holds between two calls.
-        if is_global(function) or types.GeneratorType not in map(type, iterables):
-            self.pack_head(function)
+        # The function is pickled once, unless it is pickled by value and a generator could change it between calls.
+        if has_global_name(function) or types.GeneratorType not in map(type, iterables):
+            self.pack_map_function(function)
         calls = itertools.islice(zip(*iterables, strict=False), ITEMS_MAX + 1)
         if not self._inputs.selectors and all(map(_has_only_scalars, iterables)):
             items: list[Item] = list(calls)
@@ -147,12 +152,12 @@ class Packer:
 
 
 def _likely_shared(values: list[Any]) -> list[Any]:
-    """Return the objects within some arguments that other calls may have too: long containers, and then the rest.
+    """Return the objects in `values` that other calls may have too: long containers first, then other non-scalars.
 
-    They are pickled first. A pickle numbers its objects, so only what precedes the varying arguments has the same bytes
-    in every call, and is uploaded once.
+    A call's pickle starts with this list. Pickle numbers objects in the order in which it meets them, so an object has
+    the same bytes in every call, and can be uploaded just once, only if it precedes the arguments that vary.
     """
-    long = []
+    long_containers = []
     others = []
     # The list grows while it is read, which searches short containers breadth first.
     pending = list(values)
@@ -162,10 +167,10 @@ def _likely_shared(values: list[Any]) -> list[Any]:
         if type(value) not in _CONTAINERS:
             others.append(value)
         elif len(value) > SEARCHED_MAX:
-            long.append(value)
+            long_containers.append(value)
         else:
             pending += value.values() if type(value) is dict else value
-    return sorted(long, key=len, reverse=True) + others
+    return sorted(long_containers, key=len, reverse=True) + others
 
 
 def _is_scalar(value: Any) -> bool:

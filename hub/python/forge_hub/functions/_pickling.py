@@ -2,6 +2,8 @@
 
 A call is one pickle, as in a process pool, so it gets copies and they keep their identities. It refers to what is not
 copied: the user's code and variables, shared values, and the results of other jobs.
+
+To *reduce* an object is to return how to rebuild it, in the format of `__reduce__`. The *script* is `__main__`.
 """
 
 from __future__ import annotations
@@ -72,10 +74,9 @@ class Packed:
 
     @functools.cached_property
     def digest(self) -> str:
-        parts = [
-            (part.piece.digest, *part[1:]) if isinstance(part, Span) else part for part in self.stream + self.buffers
-        ]
-        return digest_of(repr(parts).encode())
+        parts = self.stream + self.buffers
+        identities = [(part.piece.digest, part.start, part.end) if isinstance(part, Span) else part for part in parts]
+        return digest_of(repr(identities).encode())
 
 
 class Snapshot(NamedTuple):
@@ -131,10 +132,10 @@ class _WarningCategory:
 def portable_filters(filters: list[Any]) -> list[Any]:
     """Return a copy of `warnings.filters` whose pickle needs no packages."""
     portable = []
-    for action, message, category, *place in filters:
-        if isinstance(category, type) and _code.is_global(category) and not _code.is_own(category.__module__):
+    for action, message, category, *location in filters:
+        if isinstance(category, type) and _code.is_library_code(category):
             category = _WarningCategory(f"{category.__module__}:{category.__qualname__}")
-        portable.append((action, message, category, *place))
+        portable.append((action, message, category, *location))
     return portable
 
 
@@ -156,9 +157,9 @@ class Pickler(RecordingPickler):
         self.uses = _code.Uses()
         #: False if several calls may load the same pickle.
         self.is_for_one_call = False
-        self._has_generator = False
-        #: The functions that were copied, and their globals.
-        self._copied: list[Any] = []
+        self._has_random_generator = False
+        #: The functions that were pickled by value, and the values of their globals.
+        self._generator_holders: list[Any] = []
 
     def follow(self, first: Pickler) -> None:
         """Refer to the objects that another pickler has written, whose pickle thus has to be loaded first."""
@@ -167,7 +168,8 @@ class Pickler(RecordingPickler):
         self.uses.update(first.uses)
 
     def pack(self, value: Any, what: str) -> Packed:
-        """Pickle a value, or raise `UnpicklableError` about `what` it is."""
+        """Pickle a value, or raise `UnpicklableError`. `what` describes the value in errors and warnings."""
+        # While `dump` runs, the reducers add the shared values and jobs that they meet to `_packed`.
         packed = self._packed = Packed()
         try:
             self.dump(value)
@@ -177,21 +179,23 @@ class Pickler(RecordingPickler):
             fix = "create generators, files, locks and connections inside the function or an initializer"
             raise UnpicklableError(f"{what} cannot be pickled: {error}", "unpicklable", [fix]) from error
         packed.stream, packed.buffers = self._writer.take()
-        if self._has_generator:
-            # Only a random generator that the user's own objects or functions hold is worth a warning.
-            own = [each for _, each in self.memo.copy().values() if _code.is_own(type(each).__module__)]
-            _generators.warn_of_copies([*own, *self._copied, value], what, self.is_for_one_call)
+        if self._has_random_generator:
+            # Only a random generator that the user's objects or functions hold is worth a warning.
+            user_objects = [
+                each for _, each in self.memo.copy().values() if _code.is_user_module(type(each).__module__)
+            ]
+            _generators.warn_of_copies([*user_objects, *self._generator_holders, value], what, self.is_for_one_call)
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
         """Return the first reduction that applies to an object."""
         if type(obj) is types.FunctionType and obj.__module__ in (_remote.__name__, _replica.__name__):
-            return NotImplemented
+            return NotImplemented  # Workers have these modules, so the function's name is enough.
         reduced = self._reduce_reference(obj) or (self._reduce and self._reduce(obj)) or self._reduce_data(obj)
         return reduced or self._reduce_code(obj)
 
     def _reduce_reference(self, obj: Any) -> Any:
-        """Reduce an object that stands for something which the worker looks up. Return None for any other."""
+        """Reduce an object that the worker looks up instead of copying, such as a `Ref`. Otherwise return None."""
         kind = type(obj)
         if kind is Ref:
             return self._reduce_ref(obj)
@@ -204,6 +208,7 @@ class Pickler(RecordingPickler):
         if kind is _ProjectPath:
             return _remote.located, (obj.path,)
         if id(obj) in _PORTABLE_NAMES:
+            # On Windows, the contents of `os` have to be named through `os`, and not through `nt` or `ntpath`.
             return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
         return None
 
@@ -217,7 +222,7 @@ class Pickler(RecordingPickler):
         return _remote.shared, (shared.digest,)
 
     def _reduce_job(self, handle: Job[Any]) -> Any:
-        """Refer to a job's result, which needs that job's modules and classes."""
+        """Reduce a job to a reference to its result, and record the modules and classes that the result may need."""
         if handle.kind != "python":
             raise UnpicklableError(
                 f"a `{handle.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
@@ -232,19 +237,22 @@ class Pickler(RecordingPickler):
     def _reduce_data(self, obj: Any) -> Any:
         """Reduce a path, an array or a random generator for which a plain copy would be wrong, or return None."""
         kind = type(obj)
-        if reduced := _memmaps.protect(obj):
+        if reduced := _memmaps.reduce_to_read_only_copy(obj):
             return reduced
         if kind in (pathlib.PosixPath, pathlib.WindowsPath):
             path = self._inputs.relocate(obj) if self._inputs else obj
             return pathlib.Path, (_ProjectPath.of(str(path)) or path.as_posix(),)
         if kind is getattr(sys.modules.get("numpy"), "ndarray", None) and not obj.flags.writeable:
-            rebuild, arguments, *_ = reduced = obj.__reduce_ex__(5)
+            # A call owns its copy of a read-only array, so the copy should be writable.
+            reduced = obj.__reduce_ex__(5)
+            rebuild, arguments, *_ = reduced
             keeps_read_only_buffer = type(arguments[0]) is pickle.PickleBuffer
             return (_remote.writable_array, (rebuild, *arguments)) if keeps_read_only_buffer else reduced
-        if generator := _generators.global_name(obj):
+        if generator_name := _generators.global_name(obj):
+            # A library's global generator stands for the worker's, since copies would all draw the same numbers.
             self.imported.add(kind.__module__)
-            return pkgutil.resolve_name, (generator,)
-        self._has_generator |= _generators.is_generator(obj)
+            return pkgutil.resolve_name, (generator_name,)
+        self._has_random_generator |= _generators.is_generator(obj)
         return None
 
     def _reduce_code(self, obj: Any) -> Any:
@@ -253,7 +261,7 @@ class Pickler(RecordingPickler):
         if kind is NewType and obj.__module__ == _code.SCRIPT:
             return NewType, (obj.__name__, obj.__supertype__)
         if kind is functools.cached_property:
-            # Before Python 3.12, it holds an unpicklable lock.
+            # Before Python 3.12, a `cached_property` holds an unpicklable lock.
             return kind, (obj.func,), {"attrname": obj.attrname}
         if kind is types.CodeType:
             return self._reduce_with_file_name(obj)
@@ -261,11 +269,11 @@ class Pickler(RecordingPickler):
             sent_classes.add(obj)
             if _code.is_tracked_class(obj):
                 self.uses.classes[obj] = None
-                return self.reduce_own(obj)
+                return self.reduce_user_code(obj)
         elif kind is types.FunctionType or kind is _code.CachedFunction:
-            if _code.is_own(obj.__module__) or (kind is types.FunctionType and _code.home_of(obj)):
-                return self.reduce_own(obj)
-            if kind is _code.CachedFunction and not _code.is_global(obj):
+            if _code.is_user_module(obj.__module__) or (kind is types.FunctionType and _code.user_module_of(obj)):
+                return self.reduce_user_code(obj)
+            if kind is _code.CachedFunction and not _code.has_global_name(obj):
                 return self.reduce_copy(obj)
         return super().reducer_override(obj)
 
@@ -275,33 +283,36 @@ class Pickler(RecordingPickler):
         name = _ProjectPath.of(code.co_filename) or code.co_filename
         return rebuild, tuple(name if field in ("<dynamic-code>", code.co_filename) else field for field in fields)
 
-    def reduce_own(self, obj: Any) -> Any:
+    def reduce_user_code(self, obj: Any) -> Any:
         """Reduce one of the user's functions or classes: to its name if a worker can import it, or else to a copy."""
         if not isinstance(obj, type):
-            if obj.__module__ == _code.SCRIPT or not _code.is_global(obj):
+            if obj.__module__ == _code.SCRIPT or not _code.has_global_name(obj):
                 return self.reduce_copy(obj)
             self.imported.add(obj.__module__)
         return super().reducer_override(obj)
 
     def reduce_copy(self, function: Any) -> Any:
-        """Reduce a function to a copy, which has its own copy of the script's globals."""
+        """Reduce a function by value. The script's globals are copied with it, but a module's are the worker's."""
         if type(function) is _code.CachedFunction:
             return _replica.make_cached, (function.__wrapped__, function.cache_parameters())
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
-        home = _code.home_of(function)
-        if home and home != _code.SCRIPT and _code.needs_its_module(function):
-            return self.reduce_bound(function, home)
-        self._note(function, None)
+        module = _code.user_module_of(function)
+        if module and module != _code.SCRIPT and _code.needs_its_module(function):
+            return self.reduce_bound(function, module)
+        self._record_needs(function, module=None)
         return self._reduce_with_globals(function)
 
     def _reduce_with_globals(self, function: types.FunctionType) -> Any:
         """Reduce a function as cloudpickle does, but have project paths in its globals lead to the worker's copy."""
         reduced = self._dynamic_function_reduce(function)
-        _make, (_code_object, module_names, *_), (_attributes, slots), *_ = reduced
-        self._copied += [function, *slots["__globals__"].values()]
-        # `module_names` has `__file__` and its like.
-        for variables in (module_names, slots["__globals__"]):
+        _make, arguments, state, *_ = reduced
+        _code_object, module_attributes, *_ = arguments
+        _attributes, slots = state
+        # `pack` warns if one of these holds a random generator.
+        self._generator_holders += [function, *slots["__globals__"].values()]
+        # `module_attributes` has `__file__`, `__path__` and the like.
+        for variables in (module_attributes, slots["__globals__"]):
             for name, value in variables.items():
                 if type(value) is str:
                     variables[name] = _ProjectPath.of(value) or value
@@ -309,15 +320,15 @@ class Pickler(RecordingPickler):
 
     def reduce_bound(self, function: types.FunctionType, module: str) -> Any:
         """Reduce a function to a copy whose globals are the worker's variables of `module`."""
-        self._note(function, module)
+        self._record_needs(function, module)
         _, _, (attributes, slots), *rest = self._dynamic_function_reduce(function)
         slots["__globals__"] = {}
         return _replica.make_function, (function.__code__, module), (attributes, slots), *rest
 
-    def _note(self, function: types.FunctionType, module: str | None) -> None:
+    def _record_needs(self, function: types.FunctionType, module: str | None) -> None:
         """Record in `uses` and `imported` what a function needs on a worker.
 
-        Its globals there are the variables of `module`. With None, it brings its own copy of them.
+        `module` names the module that provides the function's globals there, or is None if they are copied with it.
         """
         self.record_imports(function)
         self.uses.imports_dynamically |= _code.imports_dynamically(function.__code__)
@@ -328,7 +339,7 @@ class Pickler(RecordingPickler):
             if definition := _code.definition_of(function):
                 self.uses.definitions[definition] = None
             if function.__globals__.get("__package__"):
-                # Relative imports need it.
+                # Relative imports need `__package__`.
                 self.uses.globals["__package__"] = None
         elif module:
             self.imported.add(module)

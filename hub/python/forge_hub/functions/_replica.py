@@ -3,6 +3,10 @@
 It installs the snapshots of `state._tracker`, in any order. What calls have done to the script's variables stays until
 a snapshot shows that the client has changed something. Then all of them are installed afresh, except the initializer's.
 It may import only the standard library and cloudpickle.
+
+* A *variable* is a global or a class attribute. Its `Key` is ``(owner, name)``, where the owner is its module or class.
+* A *version* is the hash that names a pickle. The pickle holds the objects of one or more variables.
+* A *snapshot* lists the version of each variable that a call needs.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import PurePath
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import cloudpickle.cloudpickle as cloudpickle
 
@@ -32,8 +36,8 @@ __tracebackhide__ = True
 OwnerKey = tuple[str, str]
 #: A variable's module or class, and its name.
 Key = tuple[OwnerKey, str]
-#: Unpickles a snapshot or a version, and returns it with the size of its pickle and the unpickler's memo.
-Load = Callable[[str], tuple[Any, int, Any]]
+#: Unpickles a snapshot or a version.
+Load = Callable[[str], "Unpickled"]
 
 #: The version of a variable that does not exist.
 DELETED = "deleted"
@@ -73,6 +77,14 @@ class Snapshot(TypedDict):
 _EMPTY = Snapshot(modules=[], examined=[], imports=None, classes=[], definitions=[], versions={}, positions={})
 
 
+class Unpickled(NamedTuple):
+    """A loaded value, with the size of its pickle and the unpickler's memo."""
+
+    value: Any
+    size: int
+    memo: Any
+
+
 class ABSENT:
     """Stands for the value of a variable that does not exist."""
 
@@ -106,10 +118,10 @@ def is_imported(key: Key) -> bool:
     return module_of(key) not in ("", "__main__")
 
 
-def plain_hash(value: Any, is_own: Callable[[str], bool], depth: int = 0) -> str:
+def plain_hash(value: Any, is_user_module: Callable[[str], bool], depth: int = 0) -> str:
     """Return a hash of the numbers, Booleans, strings and relative paths in a value, or "" if it has none.
 
-    It looks into containers, and into the instances of classes whose module `is_own`.
+    The hash covers containers, dataclasses, namespaces, functions' defaults and instances of the user's classes.
     """
     kind = type(value)
     text = ""
@@ -124,32 +136,34 @@ def plain_hash(value: Any, is_own: Callable[[str], bool], depth: int = 0) -> str
     elif depth >= PLAIN_DEPTH_MAX:
         return ""
     elif issubclass(kind, (list, tuple)):
-        text = "".join(plain_hash(each, is_own, depth + 1) for each in value)
+        text = "".join(plain_hash(each, is_user_module, depth + 1) for each in value)
     elif issubclass(kind, (set, frozenset)):
-        text = "".join(sorted(plain_hash(each, is_own, depth + 1) for each in value))
+        text = "".join(sorted(plain_hash(each, is_user_module, depth + 1) for each in value))
     elif issubclass(kind, dict):
         # The order of the keys may come from a set.
-        text = "".join(sorted(plain_hash(item, is_own, depth) for item in value.items()))
-    elif attributes := _settings_in(value, is_own):
-        text = plain_hash(attributes, is_own, depth)
+        text = "".join(sorted(plain_hash(item, is_user_module, depth) for item in value.items()))
+    elif attributes := _settings_in(value, is_user_module):
+        text = plain_hash(attributes, is_user_module, depth)
     return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""
 
 
-def _settings_in(value: Any, is_own: Callable[[str], bool]) -> list[Any] | dict[str, Any]:
+def _settings_in(value: Any, is_user_module: Callable[[str], bool]) -> list[Any] | dict[str, Any]:
     """Return the attributes of an object that may hold settings, or the defaults of a function."""
     kind = type(value)
     if kind is types.FunctionType:
         return [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
     if dataclasses.is_dataclass(kind):
         return [getattr(value, field.name, None) for field in dataclasses.fields(kind)]
-    if kind.__name__ in ("Namespace", "SimpleNamespace") or (is_own(kind.__module__) and not issubclass(kind, type)):
+    if kind.__name__ in ("Namespace", "SimpleNamespace") or (
+        is_user_module(kind.__module__) and not issubclass(kind, type)
+    ):
         # `getattr` could run the user's `__getattr__`.
         with contextlib.suppress(AttributeError):
             return dict(object.__getattribute__(value, "__dict__"))
     return []
 
 
-class _Value:
+class _LoadedVersion:
     """A loaded pickle: the objects of the variables that were pickled together."""
 
     def __init__(self) -> None:
@@ -157,6 +171,13 @@ class _Value:
         self.size = 0
         #: For a version of the initializer, all objects in the pickle by position. Other versions may refer to them.
         self.memo: dict[int, Any] = {}
+
+
+class _Installed(NamedTuple):
+    """The version that a variable has, and the loaded pickle that its object came from."""
+
+    version: str
+    loaded: _LoadedVersion | None
 
 
 class _History:
@@ -171,7 +192,9 @@ class _History:
         known_names = {name for name, _token in self._definitions}
         new_definitions = set(snapshot["definitions"]) - self._definitions
         is_redefined = any(name in known_names for name, _token in new_definitions)
-        differs = any(self._versions.get(key, version) != version for key, version in _comparable(snapshot).items())
+        differs = any(
+            self._versions.get(key, version) != version for key, version in _comparable_parts(snapshot).items()
+        )
         # A full history counts as a change, because it has to be cleared and could then miss one.
         is_full = len(self._versions) + len(self._definitions) > HISTORY_MAX
         return is_redefined or differs or is_full
@@ -183,15 +206,16 @@ class _History:
             self._definitions.clear()
 
     def add(self, snapshot: Snapshot) -> None:
-        self._versions |= _comparable(snapshot)
+        self._versions |= _comparable_parts(snapshot)
         self._definitions.update(snapshot["definitions"])
 
 
-def _comparable(snapshot: Snapshot) -> dict[object, object]:
-    """Return the parts of a snapshot that `_History` compares, each under a key of its own.
+def _comparable_parts(snapshot: Snapshot) -> dict[object, object]:
+    """Split a snapshot into the parts that `_History` compares with earlier snapshots.
 
-    A call names only some of the script's globals, so each of those is a part. A snapshot has all variables of a class,
-    and all changes to a module, so those form one part, which also differs if a variable has been added.
+    Each global of the script is a separate part, because a call names only some of them. Each module and each class is
+    one part that maps its variables to their versions, because a snapshot has all changes to a module and all variables
+    of a class. Adding or removing a variable thus changes the part too.
     """
     # A module without changes is a part too, so that undoing its last change is noticed.
     parts: dict[object, Any] = {owner: {} for owner in (*snapshot["examined"], *snapshot["classes"])}
@@ -217,31 +241,33 @@ class Replica:
         self.digest: str | None = None
         self.classes: set[type] = set()
         self._history = _History()
-        #: The version of each installed variable, and the pickle that its object came from.
-        self._installed: dict[Key, tuple[str, _Value | None]] = {}
+        self._installed: dict[Key, _Installed] = {}
         #: What each variable held before its first snapshot.
         self._originals: dict[Key, Any] = {}
-        #: The script's globals that only earlier calls have named. They may be stale, so the current call lacks them.
+        #: Globals that only earlier calls have named. They may be stale, so they are removed from the script for now.
         self._hidden: dict[Key, Any] = {}
-        #: The initializer's variables, which are neither hidden nor reset, because it does not run again.
+        #: The initializer's variables, classes and versions. It runs only once, so they are never hidden or reset.
         self._permanent: set[Key] = set()
         self._permanent_classes: set[OwnerKey] = set()
         self._permanent_versions: set[str | None] = set()
-        self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
-        #: Keeps the versions that others refer to in `_values`, until their own variables have been installed.
-        self._dereferenced: list[_Value] = []
-        self._owners: dict[OwnerKey, Any] = {}
-        #: The attributes that the definition of each of the script's classes has.
-        self._defined: dict[OwnerKey, set[str]] = {}
+        #: The unpickled versions. An entry lasts as long as `_installed` or `_pinned_versions` refers to it.
+        self._loaded_versions: weakref.WeakValueDictionary[str, _LoadedVersion] = weakref.WeakValueDictionary()
+        #: Versions that were loaded because another pickle refers to them. They stay alive until `install` ends.
+        self._pinned_versions: list[_LoadedVersion] = []
+        #: The module or the class that each key stands for.
+        self._owner_cache: dict[OwnerKey, Any] = {}
+        #: The attribute names of each class that the client has sent, right after its definition was loaded.
+        self._defined_attributes: dict[OwnerKey, set[str]] = {}
+        #: Unpickles a version of the current job. Set by `install`.
         self._load: Load
 
     def install(self, digest: str | None, load: Load, is_initializer: bool = False) -> None:
-        """Make the variables of a snapshot current. A call without one uses none of the user's code."""
+        """Install the snapshot with this digest, using `load` to unpickle it. None stands for an empty snapshot."""
         # If a step fails, no snapshot counts as installed, and so the next call starts again.
         self.digest = None
         self.classes = set()
         self._load = load
-        snapshot: Snapshot = load(digest)[0] if digest else _EMPTY
+        snapshot: Snapshot = load(digest).value if digest else _EMPTY
         if is_initializer:
             self._make_permanent(snapshot)
 
@@ -253,11 +279,11 @@ class Replica:
         self._history.add(snapshot)
 
         # Modules and classes have to exist before their variables can be set.
-        self._import(snapshot)
+        self._import_modules(snapshot)
         self.classes = {self.owner(key) for key in snapshot["classes"]}
         self._undo_reverted_changes(snapshot)
         self._install_changed(snapshot)
-        self._dereferenced.clear()
+        self._pinned_versions.clear()
 
         self._hide_other_calls_globals(snapshot)
         self._limit_classes()
@@ -280,10 +306,10 @@ class Replica:
             if is_global(key):
                 self._uninstall(key)
             elif not is_imported(key):
-                # Instances may still use the attribute, so it stays until a snapshot replaces it.
-                self._installed[key] = (_OUTDATED, None)
-        for owner in self._defined.keys() - self._permanent_classes:
-            for name in vars(self.owner(owner)).keys() - self._defined[owner]:
+                # An attribute of a script's class. Instances may still use it, so it stays until a snapshot has it.
+                self._installed[key] = _Installed(_OUTDATED, None)
+        for owner in self._defined_attributes.keys() - self._permanent_classes:
+            for name in vars(self.owner(owner)).keys() - self._defined_attributes[owner]:
                 if (owner, name) not in self._originals:  # A call has created it.
                     self._assign((owner, name), ABSENT)
 
@@ -300,40 +326,41 @@ class Replica:
             if is_imported(key) and module_of(key) not in sys.modules:
                 continue  # Its import has failed.
             self._originals.setdefault(key, self._read(key))
-            installed_version, _ = self._installed.get(key, (None, None))
-            if version and version != installed_version:
+            installed = self._installed.get(key)
+            is_current = installed is not None and installed.version == version
+            if version and not is_current:
                 self._install(key, version, snapshot["positions"].get(key, 0))
 
     def _hide_other_calls_globals(self, snapshot: Snapshot) -> None:
         """Move the globals that only earlier snapshots had out of the script, since they may be stale."""
         for key in self._installed.keys() - snapshot["versions"].keys() - self._permanent:
-            if is_global(key) and self._is_clients(key):
+            if is_global(key) and self._has_installed_object(key):
                 self._hidden[key] = self._read(key)
                 self._assign(key, self._originals[key])
 
-    def _is_clients(self, key: Key) -> bool:
+    def _has_installed_object(self, key: Key) -> bool:
         """Return whether a variable still has the object that was installed, and not one that a call assigned."""
-        _, value = self._installed[key]
+        loaded = self._installed[key].loaded
         obj = self._hidden.get(key, self._read(key))
-        return value is not None and any(obj is each for each in value.objects)
+        return loaded is not None and any(obj is each for each in loaded.objects)
 
     def _install(self, key: Key, version: str, position: int) -> None:
         """Give a variable the object at `position` in the pickle of a version, or delete it."""
         if version == DELETED:
-            # An initializer may have created a global in a way that the client cannot see.
+            # Keep a global that no snapshot has installed: the initializer may have created it, unseen by the client.
             if key in self._installed or not is_global(key):
                 self._assign(key, ABSENT)
-            self._installed[key] = (version, None)
+            self._installed[key] = _Installed(version, None)
             return
         # Drop the previous value before loading the new one, so that the two need not fit into memory together.
         # The attribute of a class stays, because instances may use it meanwhile.
-        self._installed[key] = (_OUTDATED, None)
+        self._installed[key] = _Installed(_OUTDATED, None)
         (_, class_path), _ = key
         if not class_path:
             self._assign(key, self._originals[key])
-        value = self._value(version)
-        self._assign(key, value.objects[position])
-        self._installed[key] = (version, value)
+        loaded = self._load_version(version)
+        self._assign(key, loaded.objects[position])
+        self._installed[key] = _Installed(version, loaded)
 
     def _uninstall(self, key: Key) -> None:
         """Give a variable the value that it had before any snapshot."""
@@ -354,6 +381,7 @@ class Replica:
         if obj is ABSENT:
             delattr(self.owner(owner), name)
         elif name.endswith(MEMBER_SUFFIX):
+            # The variable stands for the `__dict__` of an enum's member.
             member = self.owner(owner)[name.removesuffix(MEMBER_SUFFIX)]
             object.__setattr__(member, "__dict__", obj)
         else:
@@ -363,39 +391,40 @@ class Replica:
         """Return what a variable held before any snapshot. The first call for it records that."""
         return self._originals.setdefault(key, self._read(key))
 
-    def _value(self, version: str) -> _Value:
-        """Return the objects of a version. It is unpickled unless an installed variable still has it."""
-        value = self._values.get(version)
-        if value is None:
-            value = _Value()
-            value.objects, value.size, memo = self._load(version)
+    def _load_version(self, version: str) -> _LoadedVersion:
+        """Return the objects of a version, and unpickle them only if they are not in memory already."""
+        loaded = self._loaded_versions.get(version)
+        if loaded is None:
+            loaded = _LoadedVersion()
+            loaded.objects, loaded.size, memo = self._load(version)
             if version in self._permanent_versions:
-                # Strings and tuples are never referred to, and may hold the raw bytes from which a model was built.
-                value.memo = {at: obj for at, obj in memo.copy().items() if type(obj) not in (bytes, str, tuple)}
-            self._values[version] = value
-        return value
+                # Later pickles may refer to the initializer's objects by their positions in the memo. They never refer
+                # to bytes, strings or tuples, which may hold the raw data of a model, so those are not retained.
+                loaded.memo = {at: obj for at, obj in memo.copy().items() if type(obj) not in (bytes, str, tuple)}
+            self._loaded_versions[version] = loaded
+        return loaded
 
     def dereference(self, origin: Any) -> Any:
-        """Return the object at an `Origin` of the client, for the pickle that is being loaded."""
+        """Return an object that a pickle refers to, either by a version and a memo position, or by a variable's key."""
         match origin:
             case (str(version), int(position)):
-                value = self._value(version)
-                self._dereferenced.append(value)
-                return value.memo[position]
+                loaded = self._load_version(version)
+                self._pinned_versions.append(loaded)
+                return loaded.memo[position]
         return self._original(origin)
 
     def owner(self, key: OwnerKey) -> Any:
         """Return the module or the class that a key stands for. It is looked up only once."""
-        if key not in self._owners:
-            self._owners[key] = self._look_up_owner(key)
-        return self._owners[key]
+        if key not in self._owner_cache:
+            self._owner_cache[key] = self._look_up_owner(key)
+        return self._owner_cache[key]
 
     def _look_up_owner(self, key: OwnerKey) -> Any:
         match key:
             case ("", definition_version):
                 # No import provides this class, so the client has sent its definition.
-                (kind,) = self._value(definition_version).objects
-                self._defined[key] = set(vars(kind))
+                (kind,) = self._load_version(definition_version).objects
+                self._defined_attributes[key] = set(vars(kind))
                 return kind
             case (module, ""):
                 return importlib.import_module(module)
@@ -404,58 +433,59 @@ class Replica:
                 outer_path, _, name = class_path.rpartition(".")
                 return self._original(((module, outer_path), name))
 
-    def _import(self, snapshot: Snapshot) -> None:
+    def _import_modules(self, snapshot: Snapshot) -> None:
         """Import the missing modules with the client's `sys.argv`, and warn of variables that come out differently."""
         if not snapshot["imports"]:
             return
-        sys.argv, hashes = self._load(snapshot["imports"])[0]
+        sys.argv, hashes = self._load(snapshot["imports"]).value
         missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if missing:
             self._import_afresh(missing)
-        imported = set(filter(sys.modules.__contains__, missing))
+        newly_imported = {name for name in missing if name in sys.modules}
         for key, expected in hashes.items():
-            if module_of(key) in imported and key not in snapshot["versions"]:
+            if module_of(key) in newly_imported and key not in snapshot["versions"]:
                 self._check_import(key, expected, snapshot["modules"])
 
     def _import_afresh(self, names: list[str]) -> None:
         """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
         with contextlib.ExitStack() as restore:
+            # Undo the snapshots' changes to other modules for the duration of the imports.
             for key in filter(is_imported, self._installed):
                 restore.callback(self._assign, key, self._read(key))
                 self._assign(key, self._originals[key])
-            # A module is listed after those that it imports, and a cycle has to be entered where the client entered it.
+            # `names` lists dependencies first. The reverse order enters an import cycle where the client entered it.
             for name in reversed(names):
-                # A call that needs the module imports it again, and then gets the error.
+                # If an import fails, a call that needs the module repeats the import and gets the error.
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
 
-    def _check_import(self, key: Key, expected: str, own_modules: list[str]) -> None:
+    def _check_import(self, key: Key, expected: str, user_modules: list[str]) -> None:
         """Warn if this worker's import has given a variable another `plain_hash` than the client's."""
-        if plain_hash(self._read(key), own_modules.__contains__) != expected:
+        if plain_hash(self._read(key), user_modules.__contains__) != expected:
             (module, class_path), _ = key
             fix = f'to send yours, use `hub.options(send="{module if class_path else label(key)}")`'
             print(f"ForgeWarning: a worker's import gave `{label(key)}` a different value; {fix}", file=sys.stderr)
 
     def _limit_classes(self) -> None:
         """Forget the oldest of the script's classes that the current snapshot does not use."""
-        unused = [kind for (module, _), kind in self._owners.items() if not module and kind not in self.classes]
+        unused = [kind for (module, _), kind in self._owner_cache.items() if not module and kind not in self.classes]
         for kind in unused[:-CLASSES_MAX]:
             self.forget_class(kind)
 
     def forget_class(self, kind: type) -> None:
         """Have the next snapshot that needs a class install all of its attributes again."""
-        for owner in [key for key, each in self._owners.items() if each is kind]:
-            del self._owners[owner]
-            self._defined.pop(owner, None)
+        for owner in [key for key, each in self._owner_cache.items() if each is kind]:
+            del self._owner_cache[owner]
+            self._defined_attributes.pop(owner, None)
             for table in (self._installed, self._originals):
-                for key in [key for key in table if key[0] == owner]:
-                    del table[key]
+                for name in [name for variable_owner, name in table if variable_owner == owner]:
+                    del table[owner, name]
 
     def evict(self, needed: Collection[str]) -> None:
         """Free the large versions that are not `needed`, except where a call has assigned something else."""
-        for key, (version, value) in list(self._installed.items()):
-            is_unwanted = value and value.size >= EVICTED_BYTES_MIN and version not in needed
-            if is_unwanted and self._is_clients(key):
+        for key, (version, loaded) in list(self._installed.items()):
+            is_unwanted = loaded and loaded.size >= EVICTED_BYTES_MIN and version not in needed
+            if is_unwanted and self._has_installed_object(key):
                 self._uninstall(key)
 
 
@@ -499,7 +529,7 @@ def make_single_dispatch(registry: dict[type, Any]) -> Any:
 
 
 def make_class(make: Callable[..., type], *arguments: Any) -> type:
-    """Return the class that one of cloudpickle's functions makes, unless this process has it already."""
+    """Create an empty class with cloudpickle's function `make`, or return the class if it exists here already."""
     *_, tracking_id, _extra = arguments
     kind: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
     if kind is None:
@@ -529,7 +559,9 @@ def _without_class_hooks() -> Iterator[None]:
     """Disable the script's hooks for new classes. They have run on the client, and the snapshot has their effects."""
     with contextlib.ExitStack() as restore:
         for kind in list(made):
-            for hook in ("__new__", "__init__") if issubclass(kind, type) else ("__init_subclass__",):
+            is_metaclass = issubclass(kind, type)
+            hooks = ("__new__", "__init__") if is_metaclass else ("__init_subclass__",)
+            for hook in hooks:
                 if hook in vars(kind):
                     restore.callback(setattr, kind, hook, vars(kind)[hook])
                     delattr(kind, hook)

@@ -1,4 +1,8 @@
-"""Loads what calls return or raise, so that it has the caller's own classes."""
+"""Loads what calls return or raise, so that it has the caller's own classes.
+
+cloudpickle copies a script's class in two steps: it *makes* an empty class, and then *fills* in its attributes. This
+module intercepts both steps. `sent_classes` are the classes that this process has pickled for calls.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +41,7 @@ def load(job: PythonCore, pickled: bytes | memoryview) -> Any:
         try:
             value = unpickler.load()
         except _Redefined as name:
+            # Warn, and load the value again below, with the job's own classes.
             problem = f"job {job.id} has a definition of `{name}` that differs from yours"
             job.warn_once("redefined", f"{problem}, so {effect}")
         else:
@@ -99,9 +104,10 @@ class _AttachedUnpickler(_Unpickler):
 
 
 def _look_up_class(looked_up: set[type], undefined: set[str], make: Callable[..., type], *arguments: Any) -> type:
-    """Return the script's class in place of the copy that cloudpickle's `make` would return, if it has one.
+    """Return the script's class with the pickled class's name, or else the copy ``make(*arguments)``.
 
-    Such a class is added to `looked_up`, and the name of one that the script lacks to `undefined`.
+    A class that is found in the script is added to `looked_up`. If the script lacks the class, its name is added to
+    `undefined`. Raises `_Redefined` if a member of an enum has changed.
     """
     if make is cloudpickle._make_skeleton_enum:
         _bases, _name, name, members, module, tracking_id, _ = arguments
@@ -109,19 +115,21 @@ def _look_up_class(looked_up: set[type], undefined: set[str], make: Callable[...
         _metaclass, name, _bases, attributes, tracking_id, _ = arguments
         module = attributes.get("__module__")
         members = {}
-    own = vars(sys.modules[_code.SCRIPT]).get(name)
+    script_class = vars(sys.modules[_code.SCRIPT]).get(name)
     is_sent = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id) in sent_classes
     if is_sent or module != _code.SCRIPT:
+        # For a class that this process has sent, `make` returns the original.
         return make(*arguments)
-    if not isinstance(own, type) or own.__module__ != module:
+    if not isinstance(script_class, type) or script_class.__module__ != module:
         undefined.add(name)
         return make(*arguments)
     for member, value in members.items():
         # A member is pickled as its value, which may now belong to another member.
-        if repr(getattr(getattr(own, member, None), "value", ...)) != repr(value):
+        current_member = getattr(script_class, member, None)
+        if repr(getattr(current_member, "value", ...)) != repr(value):
             raise _Redefined(name)
-    looked_up.add(own)
-    return own
+    looked_up.add(script_class)
+    return script_class
 
 
 def _fill_class(looked_up: set[type], fill: Callable[[type, Any], Any], kind: type, state: Any) -> None:

@@ -25,9 +25,10 @@ def describe(is_executor: bool) -> dict[str, Any]:
         "pandas": _pandas_options(),
         "sklearn": _sklearn_config(),
     }
-    # Importing a library can change the recursion limit and the warning filters, which would replace shared workers.
+    # Only executors pass these on. Any import can change them, which would keep other jobs from sharing workers.
     if is_executor:
         settings["recursion"] = sys.getrecursionlimit()
+        # Each entry has the arguments of `warnings.filterwarnings`, which prepends, hence the reverse order.
         settings["warnings"] = [
             [action, getattr(text, "pattern", text) or "", kind.__name__, getattr(module, "pattern", module) or ""]
             for action, text, kind, module, _ in reversed(warnings.filters)
@@ -47,15 +48,15 @@ def _pandas_options() -> dict[str, Any]:
         for group in sorted(set(dir(pandas.options)).intersection(_PANDAS_GROUPS)):
             for name in dir(getattr(pandas.options, group)):
                 values[f"{group}.{name}"] = pandas.get_option(f"{group}.{name}")
-    return _relevant(values)
+    return _without_ignored(values)
 
 
 def _sklearn_config() -> dict[str, Any]:
     sklearn: Any = sys.modules.get("sklearn")
-    return _relevant(sklearn.get_config()) if hasattr(sklearn, "get_config") else {}
+    return _without_ignored(sklearn.get_config()) if hasattr(sklearn, "get_config") else {}
 
 
-def _relevant(values: dict[str, Any]) -> dict[str, Any]:
+def _without_ignored(values: dict[str, Any]) -> dict[str, Any]:
     relevant = {}
     for name, value in values.items():
         if name not in _IGNORED:

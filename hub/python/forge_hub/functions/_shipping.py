@@ -1,4 +1,10 @@
-"""Uploads packed calls, and builds the parts of a spec that refer to them."""
+"""Uploads pickled calls, and builds the fields of a job's spec that refer to them.
+
+* A *piece* is a run of bytes that pickles can share. A pickle consists of inline bytes and *spans* (ranges) of pieces.
+* A *blob* is one upload. It holds either one large piece or a bundle of pieces.
+* A *snapshot* lists the variables that a call needs. Each has a *version*, the hash that names its pickle.
+* A *private* pickle may hold secrets. It is hidden from other users, and salted so that its digest reveals nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +27,16 @@ from .state._variables import private_hash
 #: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
 Item = tuple[Any, ...] | Packed | None
 
-#: The blob and the offset of each uploaded piece, by its digest.
-Places = dict[str, tuple[str, int]]
+
+class Location(NamedTuple):
+    """Where an uploaded piece starts."""
+
+    blob: str
+    offset: int
+
+
+#: The location of each uploaded piece, by its digest.
+Locations = dict[str, Location]
 
 #: The file that says what a worker inherits, and which pool it belongs to.
 CONTEXT_PATH = ".forge/context.json"
@@ -33,11 +47,11 @@ WORKER_MODULES = {
 }
 INLINE_BYTES_MAX = 8 << 10
 #: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
-OWN_BLOB_BYTES_MIN = 1 << 20
+SEPARATE_BLOB_BYTES_MIN = 1 << 20
 #: Maximum number of blobs that a spec refers to, since their digests have to fit into it.
 OBJECTS_MAX = 256
 #: How many uploaded pieces a job remembers.
-PLACES_MAX = 65_536
+LOCATIONS_MAX = 65_536
 #: How many small pickles are written together, since a write costs more than pickling a few scalars.
 JOINED_ITEMS_MAX = 1024
 
@@ -51,122 +65,134 @@ class Shipper:
         #: Keeps colleagues from checking a guess against a private blob's digest, and two users from having one blob.
         self._salt = private_hash(f"salt {transport.context.key}").encode()
         #: The salted copies of the private pickles of the latest calls, by version.
-        self._private: dict[str, _Salted] = {}
-        self._places: Places = {}
+        self._salted_pickles: dict[str, _Salted] = {}
+        self._uploaded: Locations = {}
 
     def forget(self) -> None:
         """Assume that the hub has nothing."""
-        self._places.clear()
+        self._uploaded.clear()
 
     def calls(
-        self, named: Mapping[str, Packed | None], items: Sequence[Item], parameter_names: Sequence[str], **settings: Any
+        self,
+        common_pickles: Mapping[str, Packed | None],
+        items: Sequence[Item],
+        parameter_names: Sequence[str],
+        **settings: Any,
     ) -> dict[str, Any]:
-        """Upload calls, and return their fields of a spec. `named` has the pickles common to all items."""
-        own = [item for item in items if isinstance(item, Packed)]
-        common = list(filter(None, named.values()))
-        state = self._state_of([*common, *own])
+        """Upload calls, and return their fields of a spec. The keys of `common_pickles` become settings."""
+        item_pickles = [item for item in items if isinstance(item, Packed)]
+        common = list(filter(None, common_pickles.values()))
+        state = self._snapshot_pickles([*common, *item_pickles])
         common += state.values()
-        refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
+        refs = {key: value for packed in (*common, *item_pickles) for key, value in packed.refs.items()}
 
-        # The large pieces of an item stay within it, unless other items or later calls may have them too.
+        # An item's pieces are sent inline with the item, unless other items or later calls may have them too.
         may_recur = self._is_open or len(items) == 1
-        shared = [piece for piece in _pieces(own) if piece.uses > 1 or (may_recur and len(piece) >= OWN_BLOB_BYTES_MIN)]
-        places = self._place(_pieces([*common, *refs.values()]) + shared)
+        reusable = [
+            piece
+            for piece in _shareable_pieces(item_pickles)
+            if piece.uses > 1 or (may_recur and len(piece) >= SEPARATE_BLOB_BYTES_MIN)
+        ]
+        locations = self._upload_pieces(_shareable_pieces([*common, *refs.values()]) + reusable)
 
         # The settings become the argument of `_remote.Function`.
-        settings |= {name: packed and _call(packed, places) for name, packed in named.items()}
-        settings["state"] = {key: _envelope(each, places) for key, each in state.items()}
-        settings["shared"] = {key: _envelope(each, places) for key, each in refs.items()}
+        settings |= {name: packed and _call(packed, locations) for name, packed in common_pickles.items()}
+        settings["state"] = {key: _envelope(each, locations) for key, each in state.items()}
+        settings["shared"] = {key: _envelope(each, locations) for key, each in refs.items()}
         return {
-            "function": self._source([_pickle_function(settings)], "function"),
-            "items": self._source(_pickle_items(items, parameter_names, places), "items"),
-            "objects": sorted({blob for blob, _ in places.values()}),
-            "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
+            "function": self._inline_or_upload([_pickle_function(settings)], "function"),
+            "items": self._inline_or_upload(_pickle_items(items, parameter_names, locations), "items"),
+            "objects": sorted({location.blob for location in locations.values()}),
+            "argument_jobs": sorted({job for packed in (*common, *item_pickles) for job in packed.jobs}),
         }
 
-    def _state_of(self, pickles: Sequence[Packed]) -> dict[str, Packed]:
-        """Return the snapshots of some pickles and the versions in them, by name.
+    def _snapshot_pickles(self, pickles: Sequence[Packed]) -> dict[str, Packed]:
+        """Return the pickles of the snapshots that `pickles` need, and of their variables, by digest or version.
 
-        Private versions are salted, and kept in `_private` for `_place` to upload.
+        Private pickles are replaced by salted copies, which are also left in `_salted_pickles` for `_upload_pieces`.
         """
         snapshots = {each.snapshot.packed.digest: each.snapshot for each in pickles if each.snapshot}
-        state = {version: value for each in snapshots.values() for version, value in each.values.items()}
-        state |= {digest: each.packed for digest, each in snapshots.items()}
-        private = {version for each in snapshots.values() for version in each.private}
-        self._private = {each: self._private.get(each) or _salted(state[each], self._salt) for each in sorted(private)}
-        return state | {version: each.packed for version, each in self._private.items()}
+        state = {version: value for snapshot in snapshots.values() for version, value in snapshot.values.items()}
+        state |= {digest: snapshot.packed for digest, snapshot in snapshots.items()}
+        private_versions = {version for snapshot in snapshots.values() for version in snapshot.private}
+        self._salted_pickles = {
+            version: self._salted_pickles.get(version) or _salted(state[version], self._salt)
+            for version in sorted(private_versions)
+        }
+        return state | {version: salted.packed for version, salted in self._salted_pickles.items()}
 
-    def _place(self, pieces: Iterable[Piece]) -> Places:
-        """Upload the private pickles and these pieces, and return the blob and the offset of each."""
-        private = {each.piece.digest: each.piece for each in self._private.values()}
+    def _upload_pieces(self, pieces: Iterable[Piece]) -> Locations:
+        """Upload the private pickles and these pieces, unless the hub has them, and return their locations."""
+        private = {each.piece.digest: each.piece for each in self._salted_pickles.values()}
         distinct = {piece.digest: piece for piece in pieces} | private
-        places, alone, packed = self._sort(distinct.values())
+        locations, separate, bundled = self._plan_uploads(distinct.values())
 
         def upload(piece: Piece) -> None:
             _blobs.upload(self._transport, [piece], "argument", piece.digest, is_private=piece.digest in private)
 
-        _blobs.in_parallel(upload, alone)
-        places |= self._pack([piece for piece in packed if piece.digest not in private], is_private=False)
-        places |= self._pack([piece for piece in packed if piece.digest in private], is_private=True)
-        if len(self._places) > PLACES_MAX:
-            self._places.clear()
-        self._places |= places
-        return places
+        _blobs.in_parallel(upload, separate)
+        locations |= self._upload_bundle([piece for piece in bundled if piece.digest not in private], is_private=False)
+        locations |= self._upload_bundle([piece for piece in bundled if piece.digest in private], is_private=True)
+        if len(self._uploaded) > LOCATIONS_MAX:
+            self._uploaded.clear()
+        self._uploaded |= locations
+        return locations
 
-    def _sort(self, pieces: Iterable[Piece]) -> tuple[Places, list[Piece], list[Piece]]:
-        """Return the places that are settled, the pieces to upload as blobs of their own, and those to pack together.
+    def _plan_uploads(self, pieces: Iterable[Piece]) -> tuple[Locations, list[Piece], list[Piece]]:
+        """Decide how each piece gets to the hub. A spec can name only `OBJECTS_MAX` blobs, so large pieces go first.
 
-        A spec can name only `OBJECTS_MAX` blobs, so the largest pieces come first.
+        Return the locations known so far, the pieces to upload as separate blobs, and the pieces to bundle.
         """
-        places = {}
+        locations = {}
         blobs = set[str]()
-        alone = []
-        packed = []
+        separate = []
+        bundled = []
         for piece in sorted(pieces, key=len, reverse=True):
-            uploaded_in, offset = self._places.get(piece.digest, ("", 0))
+            earlier = self._uploaded.get(piece.digest)
             has_room = len(blobs) < OBJECTS_MAX
-            if uploaded_in and (uploaded_in in blobs or has_room):
-                places[piece.digest] = (uploaded_in, offset)
-                blobs.add(uploaded_in)
-            elif len(piece) >= OWN_BLOB_BYTES_MIN and has_room:
-                places[piece.digest] = (piece.digest, 0)
+            if earlier and (earlier.blob in blobs or has_room):
+                locations[piece.digest] = earlier
+                blobs.add(earlier.blob)
+            elif len(piece) >= SEPARATE_BLOB_BYTES_MIN and has_room:
+                # A blob is named by the digest of its contents.
+                locations[piece.digest] = Location(blob=piece.digest, offset=0)
                 blobs.add(piece.digest)
-                alone.append(piece)
+                separate.append(piece)
             else:
-                packed.append(piece)
-        return places, alone, packed
+                bundled.append(piece)
+        return locations, separate, bundled
 
-    def _pack(self, pieces: Sequence[Piece], is_private: bool) -> Places:
-        """Upload pieces as one blob, and return their places in it."""
+    def _upload_bundle(self, pieces: Sequence[Piece], is_private: bool) -> Locations:
+        """Upload pieces as one blob, and return their locations in it."""
         if not pieces:
             return {}
         blob = _blobs.upload(self._transport, pieces, "arguments", is_private=is_private)
         offsets = itertools.accumulate(map(len, pieces), initial=0)
-        return {piece.digest: (blob, offset) for piece, offset in zip(pieces, offsets, strict=False)}
+        return {piece.digest: Location(blob, offset) for piece, offset in zip(pieces, offsets, strict=False)}
 
-    def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
+    def _inline_or_upload(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
         """Return how a spec refers to some bytes: inline if they are few, or else by the digest of their upload."""
         if sum(map(len, parts)) <= INLINE_BYTES_MAX:
             return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
-        if (digest := _blobs.digest_of(*parts)) not in self._places:
-            self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
+        if (digest := _blobs.digest_of(*parts)) not in self._uploaded:
+            self._uploaded[digest] = Location(_blobs.upload(self._transport, parts, name, digest), 0)
         return digest
 
     def manifest(
         self, modules: Mapping[str, bytes], inputs: Sequence[Mapping[str, Any]], packs: Mapping[str, bytes]
     ) -> str:
-        """Upload the list of a worker's files, and return its digest.
+        """Upload the manifest that lists a worker's files, and return its digest.
 
-        It has the `modules`, given with their contents, and the entries `inputs`, whose contents are uploaded already
-        or are in `packs`. A blob that the hub has is only *claimed*, which keeps it until the job is submitted.
+        `modules` has the contents of this package's files and of the context file, by path. `inputs` has the manifest
+        entries of all other files, whose contents are either uploaded already or in the blobs `packs`.
         """
-        # The context differs between executors, which should not make them upload all modules again.
+        # The context differs between executors, so it gets a separate blob and the code need not be uploaded again.
         code, code_entries = _inputs.build_pack({path: text for path, text in modules.items() if path != CONTEXT_PATH})
         context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
         entries = [*code_entries, *context_entries, *(entry for entry in inputs if entry["path"] not in modules)]
         manifest = json.dumps(entries).encode()
         manifest_digest = _blobs.digest_of(manifest)
-        # A claim costs a request and a commit. If the earlier job has been deleted, the hub answers `blob_missing`.
+        # A recent job with this manifest probably still holds its blobs. If not, the hub answers `blob_missing`.
         if not self._is_open and manifest_digest in list(self._transport.link.manifests):
             return manifest_digest
         blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)} | dict(packs)
@@ -175,11 +201,13 @@ class Shipper:
             name = "modules.json" if blobs[digest] is manifest else "modules"
             _blobs.upload(self._transport, [blobs[digest]], name, digest)
 
-        # Skip the blobs that this job already has: a second claim on them would never be used up.
-        new = [digest for digest in blobs if digest not in self._places]
+        # A claim makes the hub keep a blob for one more submission. Skip the blobs that this job already has, because
+        # a second claim on them would never be released.
+        new = [digest for digest in blobs if digest not in self._uploaded]
         if new:
-            _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
-            self._places |= {digest: (digest, 0) for digest in new}
+            missing = _blobs.claim(self._transport, new)
+            _blobs.in_parallel(upload, missing)
+            self._uploaded |= {digest: Location(digest, 0) for digest in new}
         return manifest_digest
 
 
@@ -191,7 +219,7 @@ class _Salted(NamedTuple):
 
 
 def _salted(packed: Packed, salt: bytes) -> _Salted:
-    """Copy the salt and all parts of a pickle into one file, and describe the pickle by its spans in that."""
+    """Copy the salt and all parts of a pickle into one file, and return the pickle as spans of that file."""
     file = File()
     file.write(salt)
     bounds = [len(file)]
@@ -207,6 +235,7 @@ def _salted(packed: Packed, salt: bytes) -> _Salted:
 def _write_scalars(items: Iterator[Any], names: Sequence[str], file: File, index: array.array[int]) -> None:
     """Append the pickle and the caption of each item to `file`, and the offset of its end to `index`."""
     while calls := list(itertools.islice(items, JOINED_ITEMS_MAX)):
+        # An item is None if a retry skips the call.
         captions = _captions.of_scalar_calls(names, calls) if calls[0] else itertools.repeat(b"")
         pickles = [pickle.dumps(call, 5) + caption for call, caption in zip(calls, captions, strict=False)]
         start = len(file)
@@ -214,7 +243,7 @@ def _write_scalars(items: Iterator[Any], names: Sequence[str], file: File, index
         file.write(b"".join(pickles))
 
 
-def _pieces(packs: Iterable[Packed]) -> list[Piece]:
+def _shareable_pieces(packs: Iterable[Packed]) -> list[Piece]:
     """Return the pieces of these pickles and their input files that are large enough to be shared."""
     parts: list[Part] = []
     for packed in packs:
@@ -231,8 +260,11 @@ def _pickle_function(settings: dict[str, Any]) -> bytes:
     return pickle.GLOBAL + b"forge_remote\nFunction\n" + arguments + pickle.REDUCE + pickle.STOP
 
 
-def _pickle_items(items: Sequence[Item], parameter_names: Sequence[str], places: Places) -> list[_blobs.Contents]:
-    """Return an index with the number of items and the offsets between them, followed by their pickles."""
+def _pickle_items(items: Sequence[Item], parameter_names: Sequence[str], locations: Locations) -> list[_blobs.Contents]:
+    """Return the contents of a spec's `items`: an index, and then each item's pickle and caption.
+
+    The index holds the number of items, a zero, and the offset at which each item ends.
+    """
     pickles = File()
     index = array.array("Q", [len(items), 0])
     for kind, run in itertools.groupby(items, type):
@@ -240,30 +272,30 @@ def _pickle_items(items: Sequence[Item], parameter_names: Sequence[str], places:
             _write_scalars(run, parameter_names, pickles, index)
             continue
         for item in cast(Iterator[Packed], run):
-            files = [(path, mode, _locate(parts, places)) for path, mode, parts in item.files]
-            # An item is loaded for just one call, whose arrays can thus use its buffers.
-            pickle.dump([_call(item, places, bytearray), files], pickles, 5)
+            files = [(path, mode, _locate(parts, locations)) for path, mode, parts in item.files]
+            # An item is loaded for just one call, so its arrays can use writable buffers without copying them.
+            pickle.dump([_call(item, locations, buffer_type=bytearray), files], pickles, 5)
             pickles.write(item.caption)
             index.append(len(pickles))
     return [index.tobytes(), pickles]
 
 
-def _call(packed: Packed, places: Places, buffer_type: type = bytes) -> _remote.Call:
-    return _envelope(packed, places, buffer_type), packed.snapshot.packed.digest if packed.snapshot else None
+def _call(packed: Packed, locations: Locations, buffer_type: type = bytes) -> _remote.Call:
+    return _envelope(packed, locations, buffer_type), packed.snapshot.packed.digest if packed.snapshot else None
 
 
-def _envelope(packed: Packed, places: Places, buffer_type: type = bytes) -> _remote.Envelope:
-    return _locate(packed.stream, places), _locate(packed.buffers, places, buffer_type)
+def _envelope(packed: Packed, locations: Locations, buffer_type: type = bytes) -> _remote.Envelope:
+    return _locate(packed.stream, locations), _locate(packed.buffers, locations, buffer_type)
 
 
-def _locate(parts: list[Part], places: Places, inline_type: type = bytes) -> list[_remote.Part]:
-    """Replace each span by its place in a blob or, if its piece was not uploaded, by its bytes."""
+def _locate(parts: list[Part], locations: Locations, inline_type: type = bytes) -> list[_remote.Part]:
+    """Replace each span by its range in a blob or, if its piece was not uploaded, by its bytes."""
     located: list[_remote.Part] = []
     for part in parts:
         if not isinstance(part, Span):
             located.append(part)
-        elif part.piece.digest in places:
-            blob, offset = places[part.piece.digest]
+        elif part.piece.digest in locations:
+            blob, offset = locations[part.piece.digest]
             located.append((blob, offset + part.start, part.end - part.start))
         else:
             located.append(inline_type(part.piece[part.start : part.end]))

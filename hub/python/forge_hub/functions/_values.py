@@ -1,4 +1,9 @@
-"""A job that calls a Python function: reads its values while it runs, and raises its exceptions again."""
+"""A job that calls a Python function: reads its values while it runs, and raises its exceptions again.
+
+The hub sends outcomes in *pages*. A page is a sequence of *frames*, each with a header and the *records* of a batch of
+consecutive calls. A record has one call's value, exception or failure. `item` and `task` are both a call's number.
+A *watch* is one wait for a job: its deadline, its progress bar, and the calls' own progress bars (`watch.live`).
+"""
 
 from __future__ import annotations
 
@@ -31,11 +36,13 @@ REFRESH_SECONDS = 0.5
 #: Minimum size of a page that is received into the buffer of its reader.
 _BUFFERED_BYTES_MIN = 1 << 20
 
-_FRAME = struct.Struct("<IIBBQ")
+_FRAME_HEADER = struct.Struct("<IIBBQ")
+# Statuses of a frame.
 _WITHOUT_VALUE = 2
 _CANCELLED = 3
+# Flags of a frame.
 _HAS_PRINTED = 1
-_HAS_DISCARDED = 2
+_HAS_DISCARDED_FILES = 2
 _LATEST_FAILURES = {"state": "failed", "sort": "finished", "order": "desc"}
 
 
@@ -100,11 +107,12 @@ class PythonJob(TaskJob[T]):
         outcomes = [self._outcomes[item] for item in range(len(self._outcomes))]
         job_error = self._reader.job_error
         if not return_exceptions:
-            # A call's own exception says more than the job's error, which the unfinished calls have.
+            # Unfinished calls have `job_error` as their outcome. Prefer a call's own exception, which says more.
             for _, error, has_failed in outcomes:
                 if has_failed and error is not job_error:
                     raise error.with_traceback(None)
-        if job_error and not (return_exceptions and outcomes):
+        is_job_error_returned = return_exceptions and bool(outcomes)
+        if job_error and not is_job_error_returned:
             raise job_error.with_traceback(None)
         values = [outcome.value for outcome in outcomes]
         return cast(T, values[0] if self._core.is_single else values)
@@ -127,6 +135,7 @@ class PythonJob(TaskJob[T]):
                     watch.live.make_way()
                     yield item, value
         if reader.job_error and not self._core.count():
+            # The job has no calls, so no outcome has carried its error.
             raise reader.job_error
 
     def add(
@@ -169,7 +178,7 @@ class PythonJob(TaskJob[T]):
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
         super().status()
-        if self._core.is_read:
+        if self._core.has_read_all_outcomes:
             self.wait(progress=False)
         return self._core.status
 
@@ -179,8 +188,8 @@ class PythonJob(TaskJob[T]):
         super().delete()
 
     def _follow(self, watch: Watch) -> None:
-        """Wait for the job's end, and show what its calls print, unless reading their values has shown that."""
-        if self._core.output is None or self._core.is_read:
+        """Wait for the job's end, and show what its calls print, unless that was shown while their values were read."""
+        if self._core.output is None or self._core.has_read_all_outcomes:
             self._core.wait(watch)
             return
         while not self._core.finished():
@@ -220,11 +229,11 @@ class PythonJob(TaskJob[T]):
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
-        self._core.hand_over(python_core_of(job))
+        self._core.copy_local_state_to(python_core_of(job))
         return job
 
 
-class _Seen:
+class _ItemSet:
     """A set of item numbers that stores only its gaps, because an executor's job can go on for ever."""
 
     def __init__(self) -> None:
@@ -252,6 +261,7 @@ class Reader:
     Attributes
     ----------
     has_ended : bool
+        Whether the last page has been read.
     job_error : JobError or None
         The outcome of the calls that the job never completed.
     """
@@ -261,20 +271,21 @@ class Reader:
         self.has_ended = False
         self.job_error: JobError | None = None
         self._page_token: str | None = None
-        #: Holds one large page after another, because touching new memory costs more than receiving the bytes.
+        #: Reused for each large page, because touching new memory costs more than receiving the bytes.
         self._buffer = bytearray()
-        self._seen = _Seen()
+        self._items_read = _ItemSet()
         self._failed_count = 0
-        #: The kind of the first failure.
+        #: The error code or the exception's class name of the first failed call.
         self._first_failure = ""
-        #: When the job's status was last fetched, and what it says about waiting.
-        self._refreshed_at = time.monotonic()
-        self._note = ""
+        self._status_fetched_at = time.monotonic()
+        #: What the job was waiting for when its status was last fetched, for the progress bar.
+        self._waiting_note = ""
 
     def read(self, watch: Watch, wait: float, collect_into: dict[int, Outcome] | None = None) -> list[Outcome]:
         """Return the next outcomes, after waiting up to `wait` seconds for some.
 
-        The reader moves on only once they are in `collect_into`, so after an interruption, it reads them again.
+        The outcomes are also stored in `collect_into`, by item, before the reader advances to the next page. So an
+        interruption loses nothing: the same page is read again.
         """
         with _waiting.until(watch.deadline):
             self._job.check_trust()
@@ -292,7 +303,7 @@ class Reader:
     def _read_page(self, wait: float) -> tuple[list[Outcome], str | None]:
         """Download a page of outcomes and their output files. Return the outcomes and the next page's token."""
         job = self._job
-        seconds_until_refresh = max(0, self._refreshed_at + REFRESH_SECONDS - time.monotonic())
+        seconds_until_refresh = max(0, self._status_fetched_at + REFRESH_SECONDS - time.monotonic())
         page, headers = job.transport.retrying(lambda node: self._download(node, min(wait, seconds_until_refresh)))
         outcomes = self._read_frames(page, headers.get("Forge-Value-Digest"))
         self._count(outcomes)
@@ -303,25 +314,25 @@ class Reader:
     def _finish(self, watch: Watch) -> list[Outcome]:
         """After the last page, save the working directory, and return an error for each call without an outcome."""
         self._buffer = bytearray()
-        missing = self._fail_the_rest(watch)
+        missing = self._fail_missing_calls(watch)
         self._job.save_changes()
         return missing
 
     def _count(self, outcomes: list[Outcome]) -> None:
-        """Note which calls have an outcome and how many have failed. One that is read again counts once."""
+        """Note which calls have an outcome and how many have failed. A call that is read again counts once."""
         for item, value, has_failed in outcomes:
-            if has_failed and item not in self._seen:
+            if has_failed and item not in self._items_read:
                 kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
                 self._first_failure = self._first_failure or kind
                 self._failed_count += 1
-            self._seen.add(item)
+            self._items_read.add(item)
 
     def _show_progress(self, watch: Watch) -> None:
         job = self._job
         watch.bar.unit = "call"
         progress = job.status["progress"]
         # A verified job's values arrive only at its end.
-        done = progress["succeeded"] + progress["failed"] if "verification" in job.status else len(self._seen)
+        done = progress["succeeded"] + progress["failed"] if "verification" in job.status else len(self._items_read)
         watch.bar.show(done, job.known_count or progress["total"], self._describe())
         if job.output:
             watch.live.show(job.output.live_lines())
@@ -335,6 +346,7 @@ class Reader:
             if size < _BUFFERED_BYTES_MIN or "Content-Encoding" in response.headers:
                 self._buffer = bytearray()
                 return memoryview(response.data), response.headers
+            # Consecutive large, uncompressed pages share a buffer, which is faster than allocating each.
             if size > len(self._buffer):
                 self._buffer = bytearray(size)
             page = memoryview(self._buffer)
@@ -347,50 +359,51 @@ class Reader:
     def _refresh_status_if_due(self, watch: Watch) -> None:
         """From the second page on, refresh the job's status and its running tasks' output now and then."""
         job = self._job
-        if self._page_token and time.monotonic() >= self._refreshed_at + REFRESH_SECONDS:
+        if self._page_token and time.monotonic() >= self._status_fetched_at + REFRESH_SECONDS:
             job.fetch_status()
-            self._note = watch.note(job.status)
+            self._waiting_note = watch.note(job.status)
             if job.output and job.status["progress"]["running"]:
                 job.output.show_running()
-            self._refreshed_at = time.monotonic()
+            self._status_fetched_at = time.monotonic()
 
     def _describe(self) -> str:
         """Return what to say next to the progress bar."""
         if self._failed_count:
             return f"{self._failed_count:,} failed ({self._first_failure})"
-        return "" if self.has_ended else self._note
+        return "" if self.has_ended else self._waiting_note
 
-    def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
+    def _fail_missing_calls(self, watch: Watch) -> list[Outcome]:
         """After the last page, wait for the job's end, and return its error for each call that has no outcome."""
         job = self._job
         count = job.count()
-        has_all_outcomes = count > 0 and len(self._seen) == count
+        has_all_outcomes = count > 0 and len(self._items_read) == count
         if has_all_outcomes and not self._failed_count and "verification" not in job.status:
             # The hub marks the job as succeeded a moment later, and a quick call should not have to wait for that.
             job.status["state"] = "succeeded"
         else:
             job.wait(watch)
-        job.is_read = True
-        job.warn_of_doubts()
+        job.has_read_all_outcomes = True
+        job.warn_of_doubts()  # Such as a recall, or checks that verification has skipped.
         if has_all_outcomes:
             return []
         self.job_error = job.error()
-        return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
+        return [Outcome(item, self.job_error, has_failed=True) for item in range(count) if item not in self._items_read]
 
     def _read_frames(self, page: memoryview, last_digest: str | None) -> list[Outcome]:
-        """Return the outcomes in a page, whose frames each cover a batch of calls, and show what those printed.
+        """Return the outcomes in a page, and show what their calls have printed.
 
-        The hub sends the `last_digest` if the page ends with a large value, which it has not checked itself.
+        `last_digest` is the expected checksum of the last frame's records. The hub sends it if that frame holds a large
+        value, which the hub has not checked itself.
         """
         job = self._job
         outcomes = []
-        printed = []
+        tasks_with_output = []
         offset = 0
         without_value: set[int] = set()
         tracebacks: dict[int, list[str]] = {}
         while offset < len(page):
-            task, count, status, flags, size = _FRAME.unpack_from(page, offset)
-            offset += _FRAME.size + size
+            task, count, status, flags, size = _FRAME_HEADER.unpack_from(page, offset)
+            offset += _FRAME_HEADER.size + size
             if status == _WITHOUT_VALUE:
                 without_value.update(range(task, task + count))
             elif status == _CANCELLED:
@@ -398,18 +411,21 @@ class Reader:
                 outcomes.append(Outcome(task, error, True))
             else:
                 records = page[offset - size : offset]
-                if last_digest and offset >= len(page) and _blobs.digest_of(records) != last_digest:
+                is_last_frame = offset >= len(page)
+                if last_digest and is_last_frame and _blobs.digest_of(records) != last_digest:
                     problem = f"checksum mismatch in the value of call {task} of job {job.id}"
                     raise ForgeError(problem, "digest_mismatch")
                 outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
-            if flags & _HAS_DISCARDED:
+            if flags & _HAS_DISCARDED_FILES:
                 job.warn_of_discarded()
             if flags & _HAS_PRINTED:
-                printed.append(task)
+                tasks_with_output.append(task)
         if without_value:
             outcomes += self._look_up_failures(without_value)
-        if printed and job.output:
-            job.output.show_finished(printed, {task: texts for task, texts in tracebacks.items() if texts})
+        if tasks_with_output and job.output:
+            # The exceptions carry these tracebacks, so they are left out of the output.
+            hidden = {task: texts for task, texts in tracebacks.items() if texts}
+            job.output.show_finished(tasks_with_output, hidden)
         return outcomes
 
     def _look_up_failures(self, items: set[int]) -> list[Outcome]:
@@ -417,13 +433,13 @@ class Reader:
         outcomes: dict[int, Outcome] = {}
         for row in self._job.transport.items(f"{self._job.path}/tasks", _LATEST_FAILURES):
             if row["task"] in items:
-                outcomes[row["task"]] = Outcome(row["task"], _failures.of_row(self._job, row), True)
+                outcomes[row["task"]] = Outcome(row["task"], _failures.error_from_row(self._job, row), True)
             if len(outcomes) == len(items):
                 break
         return list(outcomes.values())
 
     def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:
-        """Return the outcomes of a frame's calls, and collect the tracebacks among them."""
+        """Return the outcomes of a frame's calls, and append the traceback of each exception to `tracebacks`."""
         outcomes = []
         offset = 0
         for item in items:

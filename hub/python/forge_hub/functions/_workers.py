@@ -30,31 +30,31 @@ class WorkerGroup:
         # Use a copy: the group is retired when the client's transport is garbage-collected, so must not keep it alive.
         self._transport = transport.copy()
         self._pid = os.getpid()
-        #: The number of the oldest job that has had such calls, or None if there is nothing to retire.
-        self._first_job: int | None = None
+        #: The oldest job that has had calls in this group, or None if there is nothing to retire.
+        self._oldest_job_number: int | None = None
 
     def note_job(self, job: str) -> None:
         """Record that a job has calls in this group."""
         number = int(job.removeprefix("j"))
-        if self._first_job is None or number < self._first_job:
-            self._first_job = number
+        if self._oldest_job_number is None or number < self._oldest_job_number:
+            self._oldest_job_number = number
 
     def retire(self) -> None:
         """End the idle workers, and wait until they have exited. In an outage, leave them to their idle timeout."""
-        has_workers = self._first_job is not None
+        has_workers = self._oldest_job_number is not None
         is_forked_copy = self._pid != os.getpid()
         if not has_workers or is_forked_copy:
             return
-        # The hub asks only the agents that have worked on this job or a later one.
-        query = {"first_job": f"j{self._first_job}"}
-        self._first_job = None
+        # The hub asks only the agents that have worked on `first_job` or a later job.
+        query = {"first_job": f"j{self._oldest_job_number}"}
+        self._oldest_job_number = None
         transport = self._transport
         deadline = time.monotonic() + RETIRE_SECONDS
-        # Try each node once, starting with the current one.
+        # Try each of the hub's nodes once, starting with the current node.
         for node in dict.fromkeys([transport.link.url, *transport.link.urls]):
             with contextlib.suppress(ForgeError, HTTPError), _waiting.until(deadline):
                 transport.check_open()
-                # Skip a silent node quickly. The next request has to allow for slow workers.
+                # Probe first to skip a dead node quickly, since the request to retire has to wait for slow workers.
                 with _waiting.without_retries():
                     transport.send(node, "GET", "/livez")
                 transport.send(node, "POST", f"/v1/worker-groups/{self.name}/retire", query=query)

@@ -75,7 +75,7 @@ class SharedDisk(Host):
         return {"SUBMIT_ENVIRONMENT": base64.b64encode(zlib.compress("\0".join(entries).encode())).decode()}
 
     @staticmethod
-    def mark(folder: Path, user: str) -> dict[str, Any]:
+    def write_marker(folder: Path, user: str) -> dict[str, Any]:
         """Leave a token by which agents recognise a folder, and return the `in_place` of a spec."""
         token = os.urandom(16).hex()
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_NONBLOCK

@@ -1,4 +1,8 @@
-"""Loads stored calls so that they refer to the code that this process has now."""
+"""Loads stored calls so that they refer to the code that this process has now.
+
+A stored pickle calls helpers from cloudpickle, `_replica` and `_remote` to rebuild functions and classes on a worker.
+Here, *substitutes* run in place of those helpers. Most return a *counterpart*: the object that has the same name now.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ UNDEFINED = "undefined_name"
 stored_functions: weakref.WeakSet[types.FunctionType] = weakref.WeakSet()
 
 
-def _make_stored(make: Callable[..., types.FunctionType], *arguments: Any) -> types.FunctionType:
+def _rebuild_and_record(make: Callable[..., types.FunctionType], *arguments: Any) -> types.FunctionType:
     function = make(*arguments)
     stored_functions.add(function)
     return function
@@ -64,18 +68,17 @@ class CurrentCode:
         self.shared_functions: set[types.FunctionType] = set()
         #: The classes that have no counterpart here, and so are rebuilt from their pickles.
         self._rebuilt: set[type] = set()
-        self._classes: dict[_replica.OwnerKey, Any] = {}
-        # A pickle names these functions, with which a worker rebuilds code. Here, others run in their place.
-        makers = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
+        self._found_classes: dict[_replica.OwnerKey, Any] = {}
+        class_makers = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
         self._substitutes: Substitutes = {
-            **{make: functools.partial(self._copied_class, make) for make in makers},
-            cloudpickle._make_function: functools.partial(_make_stored, cloudpickle._make_function),
-            _replica.make_function: functools.partial(_make_stored, _replica.make_function),
-            _replica.fill_copied_class: self._fill_copied_class,
-            _replica.make_class: self._end_definition,
-            _replica.owner: self._class,
-            _replica.look_up: self._function,
-            _remote.shared: functools.cache(self._shared),
+            **{make: functools.partial(self._find_or_rebuild_class, make) for make in class_makers},
+            cloudpickle._make_function: functools.partial(_rebuild_and_record, cloudpickle._make_function),
+            _replica.make_function: functools.partial(_rebuild_and_record, _replica.make_function),
+            _replica.fill_copied_class: self._fill_if_rebuilt,
+            _replica.make_class: self._stop_at_counterpart,
+            _replica.owner: self._find_class,
+            _replica.look_up: self._find_function,
+            _remote.shared: functools.cache(self._load_shared),
             _remote.result_of: functools.cache(lambda job_id, _: spec.job.argument_job(job_id)),
         }
 
@@ -85,23 +88,23 @@ class CurrentCode:
     def load_call(self, item: Any) -> Call:
         return self.spec.load_call(item, self._substitutes)
 
-    def _shared(self, key: str) -> Ref[Any]:
+    def _load_shared(self, key: str) -> Ref[Any]:
         known = set(stored_functions)
         value = self.load(self.spec.settings["shared"][key])
         self.shared_functions |= set(stored_functions) - known
         return Ref(value)
 
-    def _function(self, module: str, path: str) -> Any:
+    def _find_function(self, module: str, path: str) -> Any:
         found = find(module, path)
         return _Undefined(path) if found is None else getattr(found, "__func__", found)
 
-    def _class(self, key: _replica.OwnerKey) -> Any:
+    def _find_class(self, key: _replica.OwnerKey) -> Any:
         module, path = key
-        if key not in self._classes:
-            self._classes[key] = find(module, path) if module else self._defined_class(path)
-        if self._classes[key] is None:
+        if key not in self._found_classes:
+            self._found_classes[key] = find(module, path) if module else self._defined_class(path)
+        if self._found_classes[key] is None:
             raise undefined(f"{module}.{path}")
-        return self._classes[key]
+        return self._found_classes[key]
 
     def _defined_class(self, version: str) -> Any:
         """Load the definition of a class only as far as its name."""
@@ -110,18 +113,18 @@ class CurrentCode:
         except _ClassFound as found:
             return found.args[0]
 
-    def _end_definition(self, _make: Any, *arguments: Any) -> NoReturn:
+    def _stop_at_counterpart(self, _make: Any, *arguments: Any) -> NoReturn:
         kind = _counterpart(arguments)
         raise undefined(arguments[1]) if kind is None else _ClassFound(kind)
 
-    def _copied_class(self, make: Callable[..., type], *arguments: Any) -> type:
+    def _find_or_rebuild_class(self, make: Callable[..., type], *arguments: Any) -> type:
         kind = _counterpart(arguments)
         if kind is None:
             kind = make(*arguments)
             self._rebuilt.add(kind)
         return kind
 
-    def _fill_copied_class(self, kind: type, state: Any) -> None:
+    def _fill_if_rebuilt(self, kind: type, state: Any) -> None:
         if kind in self._rebuilt:
             cloudpickle._class_setstate(kind, state)
 
@@ -133,28 +136,31 @@ class _ClassFound(Exception):
 def _counterpart(arguments: tuple[Any, ...]) -> type | None:
     """Return the current version of the class or the enum that cloudpickle would make from these arguments."""
     *_, tracking_id, _extra = arguments
-    # This process knows the ID only if it has sent the class. Otherwise, an enum has seven arguments and a class six.
+    # cloudpickle knows the ID if this process has sent the class.
     sent: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)
     match arguments:
         case _ if sent is not None:
             found = find(sent.__module__, sent.__qualname__)
-        case (_bases, _name, path, _members, module, _, _):
+        case (_bases, _name, path, _members, module, _, _):  # An enum.
             found = find(module, path)
-        case (_metaclass, name, _bases, attributes, _, _):
+        case (_metaclass, name, _bases, attributes, _, _):  # Any other class.
             found = find(attributes.get("__module__"), name)
     return found if isinstance(found, type) else sent
 
 
 def replace_function(call: Call, replace: Callable[[Any], Any]) -> Call:
-    """Apply `replace` to the user's function, which a chunk, a batch of joblib or a partial may wrap."""
+    """Return the call with ``replace(function)`` in place of the user's function, even if that is wrapped."""
     function, args, kwargs = call
     if function is _remote.call_each:
-        inner = replace_function(Call(args[0], (), {}), replace)
-        return Call(function, (inner.function, *args[1:]), kwargs)
+        # A chunk of an executor's map.
+        wrapped, *other_args = args
+        replaced = replace_function(Call(wrapped, (), {}), replace).function
+        return Call(function, (replaced, *other_args), kwargs)
     if is_joblib_batch(function):
         function.items = [tuple(replace_function(Call(*each), replace)) for each in function.items]
         return call
     if type(function) is functools.partial:
+        # The replacement may be a partial too. Wrapping flattens it, and its arguments override the stored ones.
         new = functools.partial(replace(function.func))
         bound = functools.partial(new.func, *(new.args or function.args), **(function.keywords | new.keywords))
         return Call(bound, args, kwargs)

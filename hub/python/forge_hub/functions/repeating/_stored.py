@@ -1,4 +1,8 @@
-"""Reads calls back from the hub, in the format that `functions._shipping` has written."""
+"""Reads calls back from the hub, in the format that `functions._shipping` has written.
+
+An *item* is a stored call: either a tuple of scalar arguments, or a pickle with the call's own input files. The *head*
+is the pickle of a map's function, which all of its items share. An *envelope* lists the parts of a pickle.
+"""
 
 from __future__ import annotations
 
@@ -95,16 +99,19 @@ class StoredSpec:
         head = [self.settings["head"][0]] if self.settings["head"] else []
         if type(item) is tuple:
             return Call(self._load_last(head, substitutes), item, {})
-        (envelope, _), _ = item
-        return Call(*self._load_last([*head, envelope], substitutes)[1:])
+        (envelope, _snapshot), _files = item
+        _likely_shared, function, args, kwargs = self._load_last([*head, envelope], substitutes)
+        return Call(function, args, kwargs)
 
-    def own_files(self, item: Any) -> Iterator[tuple[str, int, Iterator[bytearray]]]:
+    def per_call_files(self, item: Any) -> Iterator[tuple[str, int, Iterator[bytearray]]]:
         """Yield the path, the mode and the contents of each input file that only this call has."""
         if type(item) is not tuple:
-            for path, mode, parts in item[1]:
+            _call, files = item
+            for path, mode, parts in files:
                 yield path, mode, map(self._read_part, parts)
 
     def _load_last(self, envelopes: Sequence[_remote.Envelope], substitutes: Substitutes) -> Any:
+        """Load pickles that each continue the previous one, and return the value of the last."""
         loader = _Loader(substitutes)
         for stream, buffers in envelopes:
             value = loader.load_from(([*map(self._read_part, stream)], buffers), self._read_part)

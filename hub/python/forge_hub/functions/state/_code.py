@@ -1,4 +1,8 @@
-"""Says which code is the user's own, and which names a piece of code uses."""
+"""Says which code is the user's, and which names that code uses.
+
+The user's code is the *script* (`__main__`, which may be a notebook) and the *local* modules: those that are neither
+installed nor part of the standard library. A *variable* is a global of a module, or an attribute of a class.
+"""
 
 from __future__ import annotations
 
@@ -39,43 +43,50 @@ _CLASS_BOOKKEEPING = re.compile(r"__(module|qualname|doc|slots|firstlineno|annot
 
 
 @functools.lru_cache(maxsize=4096)
-def is_own_file(module: str, path: str) -> bool:
+def is_user_file(module: str, path: str) -> bool:
     """Return whether a module with this source file or folder is the user's own."""
     package = module.partition(".")[0]
     return package not in ("forge_hub", "cloudpickle", "forge_remote", "forge_replica") and is_local(path)
 
 
-def is_own(name: object) -> bool:
+def is_user_module(name: object) -> bool:
     """Return whether this is the name of the script or of an imported local module."""
     if name == SCRIPT:
         return True
     if not isinstance(name, str) or not issubclass(type(sys.modules.get(name)), types.ModuleType):
         return False
-    # An ordinary access would make a lazy module load itself.
+    # Ordinary attribute access would make a lazy module load itself.
     variables = object.__getattribute__(sys.modules[name], "__dict__")
     path = variables.get("__file__")
     if path is None and type(variables.get("__path__")).__name__ == "_NamespacePath":
-        return any(is_own_file(name, folder) for folder in variables["__path__"])
-    if not (isinstance(path, str) and path.endswith(".py") and is_own_file(name, path)):
+        return any(is_user_file(name, folder) for folder in variables["__path__"])
+    if not (isinstance(path, str) and path.endswith(".py") and is_user_file(name, path)):
         return False
-    return not any(f"{name}.".startswith(f"{each}.") for each in cloudpickle.list_registry_pickle_by_value())
+    # A package that is registered with `cloudpickle.register_pickle_by_value` is left to cloudpickle, which copies it.
+    by_value_packages = cloudpickle.list_registry_pickle_by_value()
+    return not any(f"{name}.".startswith(f"{package}.") for package in by_value_packages)
 
 
-def home_of(function: types.FunctionType) -> str | None:
+def user_module_of(function: types.FunctionType) -> str | None:
     """Return the name of the user's module whose variables are this function's globals."""
     name: str = function.__globals__.get("__name__", "")
-    return name if is_own(name) and vars(sys.modules[name]) is function.__globals__ else None
+    return name if is_user_module(name) and vars(sys.modules[name]) is function.__globals__ else None
 
 
-def is_global(obj: Any) -> bool:
-    """Return whether this is a function or a class that its module has under its name."""
+def has_global_name(obj: Any) -> bool:
+    """Return whether `obj` is a function or a class that can be looked up by its module and qualified name."""
     kinds = (type, types.FunctionType, types.BuiltinFunctionType, CachedFunction)
-    if not (issubclass(type(obj), kinds)):
+    if not issubclass(type(obj), kinds):
         return False
     found: Any = sys.modules.get(obj.__module__)
     for name in getattr(obj, "__qualname__", "").split("."):
         found = getattr(found, name, None)
     return getattr(found, "__func__", found) is obj
+
+
+def is_library_code(obj: Any) -> bool:
+    """Return whether `obj` is a function or a class that can be imported from a module that is not the user's."""
+    return has_global_name(obj) and not is_user_module(obj.__module__)
 
 
 def name_in_script(obj: Any) -> str | None:
@@ -84,8 +95,8 @@ def name_in_script(obj: Any) -> str | None:
 
 
 def is_tracked_class(kind: type) -> bool:
-    """Return whether a class's attributes are variables. A class that a module's function makes is a mere value."""
-    return kind.__module__ == SCRIPT or (is_own(kind.__module__) and "<locals>" not in kind.__qualname__)
+    """Return whether a class's attributes are sent as variables. That excludes classes made in a module's function."""
+    return kind.__module__ == SCRIPT or (is_user_module(kind.__module__) and "<locals>" not in kind.__qualname__)
 
 
 def is_single_dispatch(function: types.FunctionType) -> bool:
@@ -98,7 +109,7 @@ def variable_names(owner: Any) -> list[str]:
     if isinstance(owner, enum.EnumMeta):
         members: dict[str, Any] = dict(owner.__members__)
         names = [name for name in names if name not in members and not _ENUM_BOOKKEEPING.fullmatch(name)]
-        # An alias has no attributes of its own, and a dot separates the parts of a variable's path.
+        # Each member's `__dict__` counts as a variable. Skip aliases, and names that would be read as dotted paths.
         names += [name + MEMBER_SUFFIX for name, member in members.items() if member._name_ == name and "." not in name]
     return names
 
@@ -112,17 +123,21 @@ def _is_variable(owner: Any, name: str, value: Any) -> bool:
 
 
 def definition_of(function: types.FunctionType) -> tuple[str, str] | None:
-    """Return the name of one of the script's functions, and a token that changes whenever its cell is run again.
+    """Return the name of a function of the script, and a random token that identifies this definition of it.
 
-    All lambdas have one name, so one counts only if it names a global in which it could keep something.
+    Running a notebook cell again gives its functions new tokens, from which a worker learns that they were redefined.
+    All lambdas share one name, so each new lambda looks like a redefinition. The result is therefore None for a lambda,
+    unless it reads a global that can hold state.
     """
     code = function.__code__
     if code.co_name == "<lambda>":
-        values = map(function.__globals__.get, globals_in(code)[0])
+        names_read, _names_assigned = globals_in(code)
+        values = map(function.__globals__.get, names_read)
         if all(callable(value) or isinstance(value, _STATELESS_TYPES) for value in values):
             return None
     if id(code) not in _tokens:
         _tokens[id(code)] = os.urandom(8).hex()
+        # Drop the token when the code is freed, because its ID can then be reused.
         weakref.finalize(code, _tokens.pop, id(code), None).atexit = False
     return function.__qualname__, _tokens[id(code)]
 
@@ -136,14 +151,14 @@ def imports_dynamically(code: types.CodeType) -> bool:
 
 @functools.lru_cache(maxsize=8192)
 def globals_in(code: types.CodeType) -> tuple[set[str], set[str]]:
-    """Return the globals that a function and those nested in it read, and those that they assign."""
+    """Return the globals that are read, and the globals that are assigned, in a function and its nested functions."""
     read = set()
     assigned = set()
-    for step in dis.get_instructions(code):
-        if step.opname in _GLOBAL_LOADS:
-            read.add(step.argval)
-        elif step.opname in ("STORE_GLOBAL", "DELETE_GLOBAL"):
-            assigned.add(step.argval)
+    for instruction in dis.get_instructions(code):
+        if instruction.opname in _GLOBAL_LOADS:
+            read.add(instruction.argval)
+        elif instruction.opname in ("STORE_GLOBAL", "DELETE_GLOBAL"):
+            assigned.add(instruction.argval)
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
             inner_read, inner_assigned = globals_in(constant)
@@ -153,11 +168,11 @@ def globals_in(code: types.CodeType) -> tuple[set[str], set[str]]:
 
 
 def needs_its_module(function: types.FunctionType) -> bool:
-    """Return whether a function names any global other than a module, or a library's function or class."""
+    """Return whether a function assigns a global, or reads one that is neither a module nor library code."""
     read, assigned = globals_in(function.__code__)
     for name in read:
         value = function.__globals__.get(name, getattr(builtins, name, None))
-        if not isinstance(value, types.ModuleType) and (not is_global(value) or is_own(value.__module__)):
+        if not isinstance(value, types.ModuleType) and not is_library_code(value):
             return True
     return bool(assigned)
 

@@ -25,9 +25,9 @@ class Digest:
 
 
 def digest(value: Any) -> Digest | None:
-    """Return the digest of a value, or None if it is not small."""
+    """Return the digest of a value, or None if its pickle exceeds `SMALL_BYTES_MAX` or cannot be written."""
     if type(value) is types.FunctionType and not (value.__closure__ or value.__kwdefaults__ or value.__dict__):
-        # Most variables of a module are such functions, and each submission looks at all of them.
+        # A fast path: most variables of a module are plain functions, and each submission digests all of them.
         defaults = value.__defaults__
         if not defaults or IMMUTABLE.issuperset(map(type, defaults)):
             return Digest((id(value.__code__), id(defaults)), [value.__code__, defaults])
@@ -63,6 +63,7 @@ class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
         if obj is int:
+            # `_by_identity` reduces objects to calls of `int`, so reducing `int` in that way would never end.
             return NotImplemented
         if kind is types.FunctionType and _code.is_single_dispatch(obj):
             return self._by_identity(obj, dict(obj.registry))

@@ -2,6 +2,9 @@
 
 A variable that still matches this *baseline* is left to the worker's own import. So each worker has its own locks,
 temporary folders and unseeded generators, and a secret that a module has read stays on this machine.
+
+A variable's *owner* is its module or class. Its `Key` is ``((module, path), name)``, where the path is the qualified
+name of the class, or "" for the module itself. An *epoch* lasts until any local module is reloaded.
 """
 
 from __future__ import annotations
@@ -30,17 +33,17 @@ from ._digest import IMMUTABLE, Digest, digest
 
 
 class Import:
-    """One import of a module."""
+    """The record of one import of a local module: its source, and the baselines of its variables."""
 
-    def __init__(self, name: str, module: types.ModuleType, text: bytes) -> None:
+    def __init__(self, name: str, module: types.ModuleType, source: bytes) -> None:
         self.module = module
         self.name = name
-        self.text = text
+        self.source = source
         #: The module and the classes that it has defined, by qualified name.
         self.owners: dict[str, Any] = {}
         #: Each variable's object, with its digest if it is small and could change.
         self.baselines: dict[Key, tuple[Any, Digest | None]] = {}
-        #: The hashes with which a worker compares its own import.
+        #: Hashes of the variables, with which a worker checks that its import has produced the same values.
         self.hashes: dict[Key, str] = {}
         self._record("", module)
 
@@ -50,17 +53,19 @@ class Import:
         for name in _code.variable_names(owner):
             value = read_variable(owner, name)
             self._take_baseline(((self.name, path), name), value)
-            inner = f"{path}.{name}" if path else name
-            if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):
-                self._record(inner, value)
+            qualified_name = f"{path}.{name}" if path else name
+            if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, qualified_name):
+                self._record(qualified_name, value)
 
     def _take_baseline(self, key: Key, value: Any) -> None:
         """Record a variable as it is now: for this process to notice changes, and for workers to check their import."""
         baseline_digest = _baseline_digest(value)
         self.baselines[key] = (value, baseline_digest)
-        is_too_large = baseline_digest is None and not _is_fixed(value)
-        if not is_too_large and not _is_library_code(value) and (plain := plain_hash(value, _is_own_module)):
-            self.hashes[key] = plain
+        is_too_large = baseline_digest is None and not _changes_only_by_assignment(value)
+        if is_too_large or _code.is_library_code(value):
+            return
+        if value_hash := plain_hash(value, _is_local_module):
+            self.hashes[key] = value_hash
 
     def current_value(self, key: Key) -> Any:
         (_, path), name = key
@@ -70,7 +75,7 @@ class Import:
     def code(self) -> types.CodeType:
         with warnings.catch_warnings(), contextlib.suppress(SyntaxError, ValueError):
             warnings.simplefilter("ignore")
-            return compile(self.text, "<module>", "exec", dont_inherit=True)
+            return compile(self.source, "<module>", "exec", dont_inherit=True)
         return compile("", "<module>", "exec")
 
     @functools.cached_property
@@ -89,9 +94,9 @@ class Import:
     def changes(self) -> dict[Key, Any]:
         """Return the variables that have been assigned, changed or deleted since the import."""
         changed = {}
-        for key, (original, expected) in self.baselines.items():
+        for key, (original, original_digest) in self.baselines.items():
             value = self.current_value(key)
-            if value is not original or (expected and digest(value) != expected):
+            if value is not original or (original_digest and digest(value) != original_digest):
                 changed[key] = value
         return changed | self._new_variables()
 
@@ -108,12 +113,16 @@ class Import:
                     added[key] = value
         return added
 
-    def forget_leftovers(self, before: dict[str, Any]) -> None:
-        """Drop the baselines of the variables that a reload has merely kept from `before`, since workers lack them."""
+    def forget_reload_leftovers(self, before: dict[str, Any]) -> None:
+        """Drop the baselines of the variables that survived a reload although the new source does not mention them.
+
+        A worker's fresh import lacks such variables. `before` has the module's variables from before the reload.
+        """
         for name, value in before.items():
             if read_variable(self.module, name) is value and name not in self.code.co_names:
                 del self.baselines[(self.name, ""), name]
                 self.owners.pop(name, None)
+        # Drop the attributes of leftover classes too.
         for key in list(self.baselines):
             (_, path), _ = key
             if path not in self.owners:
@@ -134,60 +143,55 @@ class Epoch:
         """Add an import, and note which of its objects a pickle can refer to instead of copying them."""
         self.imports[record.name] = record
         for key, (value, small_digest) in record.baselines.items():
-            # A library's function has a name of its own, which needs no import of this module.
-            if small_digest and not _is_library_code(value) and type(value) not in (tuple, frozenset):
+            # Library code is pickled by its name in the library, so a worker need not import this module for it.
+            if small_digest and not _code.is_library_code(value) and type(value) not in (tuple, frozenset):
                 self.origins.setdefault(id(value), key)
 
     def reachable(self, modules: Iterable[str]) -> list[Import]:
-        """Return the local ones among these modules, their packages and all that they import."""
+        """Return the records of the local modules among `modules`, their packages and their transitive imports."""
         seen = set()
         pending = list(modules)
         while pending:
             name = pending.pop()
             if name not in seen:
                 seen.add(name)
-                pending.append(name.rpartition(".")[0])
+                pending.append(name.rpartition(".")[0])  # The module's package.
                 if name in self.imports:
                     pending += self.imports[name].imports
         return [record for name, record in list(self.imports.items()) if name in seen]
 
     def sources_by_path(self) -> dict[str, bytes]:
         """Return the source of all modules as it was imported, by the real paths of their files."""
-        records = [record for record in list(self.imports.values()) if record.text]
-        return {os.path.realpath(str(record.module.__file__)): record.text for record in records}
+        records = [record for record in list(self.imports.values()) if record.source]
+        return {os.path.realpath(str(record.module.__file__)): record.source for record in records}
 
     def sources(self, modules: Iterable[str], only_edited: bool) -> dict[str, bytes]:
         """Return the source, as it was imported, of these modules and of the local modules that they import."""
         return {
-            record.name: record.text
+            record.name: record.source
             for record in self.reachable(modules)
-            if record.text and not (only_edited and record.text == _read(record.module))
+            if record.source and not (only_edited and record.source == _read_source(record.module))
         }
 
 
 epoch = Epoch()
 
 
-def _is_fixed(value: Any) -> bool:
-    """Return whether a variable with this value can change only by assignment."""
+def _changes_only_by_assignment(value: Any) -> bool:
     return type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
 
 
-def _is_library_code(value: Any) -> bool:
-    return _code.is_global(value) and not _code.is_own(value.__module__)
-
-
 def _baseline_digest(value: Any) -> Digest | None:
-    """Return the digest by which a change inside a value is noticed, or None if it is fixed or too large."""
+    """Return the digest by which a change inside a value is noticed, or None if none is needed or possible."""
     if origin := epoch.origins.get(id(value)):
         # Workers get the object as an earlier import made it, whatever has happened to it since.
         _, original_digest = epoch.imports[module_of(origin)].baselines[origin]
         return original_digest
-    return None if _is_fixed(value) else digest(value)
+    return None if _changes_only_by_assignment(value) else digest(value)
 
 
-def _is_own_module(name: str) -> bool:
-    return name != _code.SCRIPT and _code.is_own(name)
+def _is_local_module(name: str) -> bool:
+    return name != _code.SCRIPT and _code.is_user_module(name)
 
 
 def find(name: str) -> Import:
@@ -195,12 +199,12 @@ def find(name: str) -> Import:
     module = sys.modules[name]
     record = epoch.imports.get(name)
     if record is None or record.module is not module:
-        record = Import(name, module, _read(module))
+        record = Import(name, module, _read_source(module))
         _register(record)
     return record
 
 
-def _read(module: types.ModuleType) -> bytes:
+def _read_source(module: types.ModuleType) -> bytes:
     try:
         return Path(vars(module).get("__file__") or "").read_bytes()
     except OSError:
@@ -217,28 +221,28 @@ def _register(record: Import) -> None:
 
 def _epoch_without(replaced: Import) -> Epoch:
     """Return the next epoch, which has all current imports except one that a reload has `replaced`."""
-    following = Epoch(epoch.number + 1)
-    old_code = {id(value) for value, _ in replaced.baselines.values() if callable(value)}
+    next_epoch = Epoch(epoch.number + 1)
+    old_code_ids = {id(value) for value, _ in replaced.baselines.values() if callable(value)}
     for other in list(epoch.imports.values()):
         if other is replaced:
             continue
-        # Other modules may still hold its old functions and classes, which no worker can import. Without a baseline,
-        # they count as changes, and are sent.
+        # Another module may still hold old functions and classes of the reloaded module, which no worker can import.
+        # Without a baseline, those variables count as changed, and so they are sent.
         for key, (value, _) in list(other.baselines.items()):
-            if id(value) in old_code and getattr(value, "__module__", None) == replaced.name:
+            if id(value) in old_code_ids and getattr(value, "__module__", None) == replaced.name:
                 del other.baselines[key]
-        following.add(other)
-    return following
+        next_epoch.add(other)
+    return next_epoch
 
 
 class _Loader(SourceFileLoader):
     def exec_module(self, module: types.ModuleType) -> None:
         """Run a module's source, and then take its baselines."""
-        text = _read(module)
+        source = _read_source(module)
         before = {name: vars(module)[name] for name in _code.variable_names(module)}
         super().exec_module(module)
-        record = Import(self.name, module, text)
-        record.forget_leftovers(before)
+        record = Import(self.name, module, source)
+        record.forget_reload_leftovers(before)
         _register(record)
 
 
@@ -250,56 +254,60 @@ class _Finder:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
             if spec is not None:
                 _distributions.note_import(name)
-                if type(spec.loader) is SourceFileLoader and _code.is_own_file(name, spec.loader.path):
+                if type(spec.loader) is SourceFileLoader and _code.is_user_file(name, spec.loader.path):
                     spec.loader = _Loader(name, spec.loader.path)
                 return spec
         return None
 
 
-def is_importable(name: str) -> bool:
+def is_unimported_local(name: str) -> bool:
     """Return whether this names a local module that has not been imported yet."""
     if name in sys.modules or not name:
         return False
     package = name.rpartition(".")[0]
     if not package:
         spec = PathFinder.find_spec(name)
-    elif _code.is_own(package):
+    elif _code.is_user_module(package):
         spec = PathFinder.find_spec(name, vars(sys.modules[package]).get("__path__", ()))
     else:
-        return is_importable(package)
-    return spec is not None and any(
-        _code.is_own_file(name, path) for path in spec.submodule_search_locations or [str(spec.origin)]
-    )
+        # Searching the package would import it, so the answer for the package has to do.
+        return is_unimported_local(package)
+    if spec is None:
+        return False
+    paths = spec.submodule_search_locations or [str(spec.origin)]
+    return any(_code.is_user_file(name, path) for path in paths)
 
 
 def may_reach(modules: set[str], imports_dynamically: bool) -> list[Import]:
-    """Return the local modules that code which imports `modules` may use: all of them, if its imports do not tell."""
+    """Return the local modules that code can reach if it imports `modules`, or all of them if that is uncertain."""
     for name in sorted(modules):
-        if _is_own_module(name):
-            find(name)
+        if _is_local_module(name):
+            find(name)  # Adds the module to the epoch if it is missing.
     records = epoch.reachable(modules)
     imports_dynamically = imports_dynamically or any(record.imports_dynamically for record in records)
-    # What a module imports is known only once it has been imported itself.
-    if imports_dynamically or any(map(is_importable, modules.union(*(record.imports for record in records)))):
+    mentioned = modules.union(*(record.imports for record in records))
+    # A module that has not been imported yet has no record, so what it imports is unknown.
+    if imports_dynamically or any(map(is_unimported_local, mentioned)):
         return list(epoch.imports.values())
     return records
 
 
 def _add_unobserved(name: str) -> None:
-    if name not in epoch.imports and _code.is_own(name):
+    if name not in epoch.imports and _code.is_user_module(name):
         find(name)
 
 
 def observe() -> None:
-    """Take the baselines of the local modules that are imported already, and of each further one."""
+    """Take the baselines of the local modules that are imported already, and install a hook for later imports."""
     frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "<module>"]
-    running = {frame.f_globals.get("__name__"): frame.f_code for frame in frames}
+    being_imported = {frame.f_globals.get("__name__"): frame.f_code for frame in frames}
     for name, module in list(sys.modules.items()):
         if type(module) is not types.ModuleType or module is sys.modules[_code.SCRIPT]:
             continue
-        if name in running:
-            # This module is importing us. Python drops its code when that import ends.
-            weakref.finalize(running[name], _add_unobserved, name).atexit = False
+        if name in being_imported:
+            # The module's top level is still running. Take its baselines when that ends and Python frees its code.
+            weakref.finalize(being_imported[name], _add_unobserved, name).atexit = False
         else:
             _add_unobserved(name)
-    sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _Finder())
+    position = sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0
+    sys.meta_path.insert(position, _Finder())

@@ -1,7 +1,7 @@
 """Pickles variables. The hash of a pickle is its version.
 
 Each variable has its own pickle, so that a change to one does not upload the others again. Variables that share a
-mutable object are pickled together, so that they share it there too.
+mutable object are pickled together, as a `Group`, so that they share it on the worker too.
 """
 
 from __future__ import annotations
@@ -65,21 +65,26 @@ def private_hash(text: str) -> str:
 
 
 def pack(variables: dict[Key, Any], what: str, origins: Mapping[int, Origin], inputs: Inputs) -> Group:
-    """Pickle some variables together. The objects whose IDs are in `origins` are referred to, and not copied."""
+    """Pickle some variables together. `what` describes them in an error message.
+
+    `origins` says, by object ID, where a worker already has an object. The pickle refers to it instead of copying it.
+    """
     objects = list(variables.values())
-    # Few values need references, so try the fast pickler first, and see what it has met.
+    # Only the slow pickler can write references, to `origins` and to paths in the project. Few values need any, so try
+    # the fast pickler first. Its memo lists the objects that it has met.
     pickler = _ValuePickler(inputs, origins)
     packed = pickler.pack(objects, what)
     memo = pickler.memo.copy()
-    prefixes = tuple(prefix[:-1] for prefix in main_prefixes())
-    has_path = any(type(obj) is str and obj.startswith(prefixes) for _, obj in memo.values())
-    if has_path or not origins.keys().isdisjoint(memo.keys()):
+    project_roots = tuple(prefix.removesuffix(os.sep) for prefix in main_prefixes())
+    has_project_path = any(type(obj) is str and obj.startswith(project_roots) for _, obj in memo.values())
+    if has_project_path or not origins.keys().isdisjoint(memo.keys()):
         pickler = _ReferencingPickler(inputs, origins)
         packed = pickler.pack(objects, what)
         memo = pickler.memo.copy()
     mutable = {id(obj): (position, obj) for position, obj in memo.values() if _is_mutable(obj)}
     version = private_hash(f"{list(variables)} {packed.digest}")
-    value = Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported)
+    packed = _pickles.setdefault(version, packed)  # Reuse an equal pickle that is already in memory.
+    value = Value(version, packed, pickler.uses, pickler.imported)
     return Group(tuple(variables), value, mutable)
 
 
@@ -87,15 +92,16 @@ def _is_mutable(obj: Any) -> bool:
     """Return whether a program could tell an object from its copy, by changing it or by its identity."""
     kind: Any = type(obj)
     if kind is object:
+        # A sentinel that is a global of the script is pickled by name, and so keeps its identity anyway.
         return not _code.name_in_script(obj)
     if kind.__hash__ is None:
         return True
-    has_attributes = kind.__dictoffset__ or (hasattr(kind, "__slots__") and _has_own_slots(kind))
+    has_attributes = kind.__dictoffset__ or (hasattr(kind, "__slots__") and _has_user_slots(kind))
     return bool(has_attributes) and not issubclass(kind, _SINGLETONS) and kind.__module__ != "typing"
 
 
-def _has_own_slots(kind: type) -> bool:
-    return any(vars(base).get("__slots__") and _code.is_own(base.__module__) for base in kind.__mro__)
+def _has_user_slots(kind: type) -> bool:
+    return any(vars(base).get("__slots__") and _code.is_user_module(base.__module__) for base in kind.__mro__)
 
 
 def class_key(kind: type) -> OwnerKey:
@@ -103,12 +109,13 @@ def class_key(kind: type) -> OwnerKey:
     module = kind.__module__
     if module != _code.SCRIPT and _imports.find(module).owners.get(kind.__qualname__) is kind:
         return module, kind.__qualname__
-    return "", define(kind, _imports.epoch)[0].version
+    definition, _names = define(kind, _imports.epoch)
+    return "", definition.version
 
 
 @functools.lru_cache(maxsize=_replica.CLASSES_MAX)
 def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
-    """Return the definition of a class, and the names of the variables that it had then."""
+    """Pickle a class's definition, and return it with its variables' names. `_epoch` is only a key for the cache."""
     pickler = _ValuePickler(None, {})
     _being_defined.add(kind)
     try:
@@ -120,7 +127,7 @@ def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
 
 
 class _ValuePickler(Pickler):
-    """Pickles the user's functions by value, since their names may stand for others by the time it is loaded."""
+    """Pickles the user's functions by value, since their names may be rebound before the pickle is loaded."""
 
     def __init__(self, inputs: Inputs | None, origins: Mapping[int, Origin]) -> None:
         super().__init__(Spool(), set(), inputs=inputs)
@@ -132,15 +139,17 @@ class _ValuePickler(Pickler):
             return object, ()
         return super().reducer_override(obj)
 
-    def reduce_own(self, obj: Any) -> Any:
+    def reduce_user_code(self, obj: Any) -> Any:
         if isinstance(obj, type):
-            return self._reduce_definition(obj) if obj in _being_defined else (_replica.owner, (class_key(obj),))
-        if type(obj) is types.FunctionType and (home := _code.home_of(obj)):
-            return self.reduce_bound(obj, home)
+            if obj in _being_defined:
+                return self._reduce_definition(obj)
+            return _replica.owner, (class_key(obj),)
+        if type(obj) is types.FunctionType and (module := _code.user_module_of(obj)):
+            return self.reduce_bound(obj, module)
         return self.reduce_copy(obj)
 
     def _reduce_definition(self, kind: type) -> Any:
-        """Leave out the data attributes, which follow as variables."""
+        """Reduce a class as cloudpickle does, but without its data attributes, which are sent as variables."""
         make, arguments, (attributes, slots), *_ = _dynamic_class_reduce(kind)
         for name in _code.variable_names(kind):
             if type(attributes.get(name)) not in _code.METHOD_TYPES:
