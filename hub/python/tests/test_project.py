@@ -37,11 +37,11 @@ warnings.simplefilter("error", forge_hub.ForgeWarning)
 with forge_hub.Client(*sys.argv[1:]) as client:
     hub = client.options(packages=False)
     with hub.executor(1) as pool:
-        captured = pool.submit(read, "a.yaml").result()
+        pool.submit(read, "a.yaml").result()
         for name, text in [("a.yaml", "1"), ("a.yaml", "2"), ("new.json", "3")]:
             (ROOT / "conf" / name).write_text(text)
             assert hub.map(read, [name]) == [read(name)]
-            assert pool.submit(read, "a.yaml").result() == captured
+            assert pool.submit(read, "a.yaml").result() == read("a.yaml")
     first = hub.submit(worker).result()
     (ROOT / "run.log").write_text("progress")
     assert hub.submit(worker).result() == first

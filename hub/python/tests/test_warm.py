@@ -1,11 +1,14 @@
 """What lasts on an agent: a user's `~/.cache`, and workers whose project has only gained data files."""
 
+import os
 import sys
 from pathlib import Path
 
 import pytest
 from cluster import Cluster, wait_until
 from test_programs import team  # noqa: F401
+
+import forge_hub
 
 SCRIPT = """
 import functools, glob, os, sys, warnings
@@ -53,6 +56,35 @@ def test_only_new_data_files_keep_a_worker(team, workdir, tmp_path):  # noqa: F8
     (tmp_path / "main.py").write_text(SCRIPT)
     done = team.run([sys.executable, "main.py", workdir, *CHANGES], cwd=tmp_path)
     assert (done.stdout.split(), done.stderr) == (list(CHANGES.values()), "")
+
+
+@pytest.mark.parametrize("options", [{}, {"inputs": "data"}, {"workdir": "."}], ids=str)
+def test_idle_executor_gets_the_files_as_they_are_now(lab, options):
+    Path("main.py").write_text(f"""{SCRIPT.partition("hub = ")[0]}
+os.system("mkdir data; touch data/a.csv")
+with forge_hub.Client().options(packages=False, **{options}).executor(1) as pool:
+    workers = []
+    for change in ["echo 1 > data/a.csv", "true", "echo 2 > data/b.csv", "echo 3 > data/a.csv", "rm data/b.csv"]:
+        os.system(change)
+        name, files = pool.submit(lambda: (worker(), read())).result()
+        assert files == read(), change
+        print("kept" if name in workers else "new")
+        workers = [name]
+""")
+    done = lab.run([sys.executable, "main.py"])
+    assert (done.stdout.split(), done.stderr) == (["new", "kept", "kept", "new", "new"], "")
+
+
+def test_pool_has_its_outputs_when_a_map_returns_and_so_no_working_directory(lab):
+    Path("data").mkdir()
+    Path("data/in").touch()
+    with forge_hub.Client() as hub:
+        with hub.options(packages=False, inputs="data", outputs="data/out*").pool(1) as pool:
+            for name in ("data/out1", "data/out2"):
+                pool.map(os.system, [f"touch {name}"])
+                assert Path(name).exists()
+        with pytest.raises(TypeError, match="`outputs`"):
+            hub.options(workdir=".").pool()
 
 
 def test_later_job_sees_nothing_that_calls_have_done_to_added_files(lab):

@@ -159,6 +159,8 @@ class CallQueue:
         self._jobs: list[_QueueJob] = []
         #: The jobs whose working directories are downloaded when the queue ends.
         self._workdir_jobs: list[PythonCore] = []
+        #: Whether all calls had finished before the next ones to be sent. The user may have changed files meanwhile.
+        self._was_idle = False
         self._is_sending = False
         self._is_closed = False
         self._has_started = False
@@ -228,6 +230,8 @@ class CallQueue:
             self._check_accepting()
             if not self._has_started:
                 self._start_threads()
+            elif not self._has_unfinished_calls():
+                self._was_idle = True
             if call.unfinished_jobs():
                 self._blocked[call.future] = call
                 self._lock.notify_all()
@@ -453,6 +457,10 @@ class CallQueue:
 
     def _send(self, calls: list[_Call]) -> None:
         """Add calls to the current job or else to a new one, and register their futures with that job."""
+        # joblib's queue serves a single loop, which is idle only by chance.
+        if self._was_idle and not self._is_for_joblib:
+            self._was_idle = False
+            self.sender.read_files_again()
         name = calls[0].name
         items = [call.packed for call in calls]
         tasks = self._add(self._jobs[-1].core, name, items) if self._jobs else None

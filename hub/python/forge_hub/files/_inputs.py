@@ -165,16 +165,11 @@ class Inputs:
     ) -> None:
         self._in_project = in_project
         self._workdir = workdir
-        listing = _folder.select(workdir, keeps_links=True) if workdir else _folder.Listing()
-        named = _find([each for each in given if not callable(each)], workdir)
-        covered = {*named, *(parent for path in named for parent in parents(path))}
-        unnamed = {path: source for path, source in listing.files.items() if path not in covered}
-        self._shared = unnamed | named
-        self._links = {path: target for path, target in listing.links.items() if path in unnamed}
-        if workdir:
-            refuse_secrets([path for path in unnamed if listing.withheld.get(path) == SUSPICIOUS])
-            _folder.check_size(workdir, {path: unnamed[path] for path in unnamed.keys() - self._links})
-        self._named = [Path(each).expanduser().resolve() for each in (*given, workdir) if each and not callable(each)]
+        self._given_paths = [each for each in given if not callable(each)]
+        self._shared, self._links = self._list_shared()
+        #: What `_stamp` has returned for the last upload.
+        self._uploaded_stamp: object = None
+        self._named = [Path(each).expanduser().resolve() for each in (*self._given_paths, workdir) if each]
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self.outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
         #: The manifest entries of files that the hub has from an earlier job.
@@ -185,6 +180,32 @@ class Inputs:
             if not workdir and self.is_output(path) and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
+
+    def _list_shared(self) -> tuple[dict[str, Path], dict[str, str]]:
+        """Return the local path of each file that all calls get, and the target of each link, by path on a worker."""
+        workdir = self._workdir
+        listing = _folder.select(workdir, keeps_links=True) if workdir else _folder.Listing()
+        named = _find(self._given_paths, workdir)
+        covered = {*named, *(parent for path in named for parent in parents(path))}
+        unnamed = {path: source for path, source in listing.files.items() if path not in covered}
+        links = {path: target for path, target in listing.links.items() if path in unnamed}
+        if workdir:
+            refuse_secrets([path for path in unnamed if listing.withheld.get(path) == SUSPICIOUS])
+            _folder.check_size(workdir, {path: unnamed[path] for path in unnamed.keys() - links})
+        return unnamed | named, links
+
+    def list_again(self) -> bool:
+        """Look at the local files again, and return whether they have changed since the last upload."""
+        shared, self._links = self._list_shared()
+        # Earlier calls may have saved their outputs into an input folder.
+        self._shared = {path: source for path, source in shared.items() if self._workdir or not self.is_output(path)}
+        vars(self).pop("_places", None)
+        return self._stamp() != self._uploaded_stamp
+
+    def _stamp(self) -> object:
+        """Return a value that changes whenever one of the shared files does."""
+        files = {path: source.stat() for path, source in self._shared.items() if path not in self._links}
+        return self._links, {path: (each.st_ino, each.st_size, each.st_ctime_ns) for path, each in files.items()}
 
     def keep(self, transport: Transport, spec: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""
@@ -201,6 +222,7 @@ class Inputs:
         """Upload the files that all calls get, and return their entries in a manifest."""
         if self._kept:
             return self._kept
+        self._uploaded_stamp = self._stamp()
         entries: list[dict[str, Any]] = []
         small = {}
         size = 0

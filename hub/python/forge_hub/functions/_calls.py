@@ -482,6 +482,13 @@ class Sender:
             names |= record.imports
         return sorted({name.partition(".")[0] for name in names} & {"pandas", "sklearn"})
 
+    def read_files_again(self) -> None:
+        """Have the next calls get the project and the inputs as they are then. Only what has changed is uploaded."""
+        if self._caller.is_sandboxed:
+            self._last_setup = None
+            if self.inputs.list_again():
+                self._input_entries = None
+
     def _forget_modules(self) -> None:
         self.transport.link.manifests.clear()
         self.transport.link.packages.clear()
