@@ -30,6 +30,12 @@ for path; do
 done"""
 
 
+def shell_word(text: str) -> str:
+    """Quote a word for a task's shell, which expands `TOP` and `VOLUME` in it even if their paths have spaces."""
+    parts = filter(None, re.split(f"({TOP}|{VOLUME})", text))
+    return "".join(f'"${part.strip("@")}"' if part in (TOP, VOLUME) else shlex.quote(part) for part in parts) or "''"
+
+
 class Volume(NamedTuple):
     name: str
     #: The volume's path on this machine.

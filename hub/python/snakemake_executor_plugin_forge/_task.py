@@ -27,7 +27,7 @@ from forge_hub.transport._transport import Transport
 from . import _returns, _software
 from ._folder import Folder, contents, scripts, stage_placeholders, stamp, start_folder
 from ._forge import Options, warn
-from ._layout import TOP, Layout, Volume, is_within_any
+from ._layout import TOP, Layout, Volume, is_within_any, shell_word
 from ._values import program
 from ._variables import Variables
 
@@ -234,7 +234,7 @@ class Task:
         cores = 0 if self._job.is_group() else self._workflow.resource_settings.cores or 0
         threads = max(self._job.threads, 1)
         arguments += [f"--cores={max(cores, threads)}", f"--max-threads={threads}"]
-        return _SNAKEMAKE.format(arguments=shlex.join(arguments))
+        return _SNAKEMAKE.format(arguments=" ".join(map(shell_word, arguments)))
 
     def _shell_body(self) -> str:
         name = os.path.basename(self._job.resources.get("shell_exec") or shell.get_executable() or "bash")

@@ -132,6 +132,12 @@ def test_wildcard_of_a_run_rule_can_have_quotes_and_commas(lab):
     assert Path(f"{name}.out").read_text() == name
 
 
+def test_run_rule_works_in_a_folder_with_spaces_and_quotes(lab):
+    write({"ben's study/Snakefile": 'rule:\n    output: "out"\n    run:\n        open(output[0], "w").write("done")'})
+    lab.sh(f'cd "ben\'s study"; {SNAKEMAKE}')
+    assert Path("ben's study/out").read_text() == "done"
+
+
 def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
     write({"Snakefile": FAULTY, "shared": "", "data/small": "1", "data/large": "1" * 1_000_001})
     said = lab.sh(f"{SNAKEMAKE} --jobs 3 --keep-going --forge-ignore-software --forge-folder-mb 1", 1)
