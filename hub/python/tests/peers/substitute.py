@@ -40,8 +40,13 @@ elif os.environ.get("PEER") == "joblib":
         def __init__(self, **options):
             super().__init__(hub(), joblib_caller, **options)
 
-        def _open(self):
-            super()._open()
+        @property
+        def _workers(self):
+            """The pool, under loky's name."""
+            return self._queue
+
+        def _open_queue(self):
+            super()._open_queue()
             # `Parallel` reaches into the pool of any backend of this class.
             self._workers._temp_folder_manager = types.SimpleNamespace(set_current_context=lambda context: None)
 
