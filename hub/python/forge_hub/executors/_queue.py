@@ -459,8 +459,8 @@ class CallQueue:
         """Add calls to the current job or else to a new one, and register their futures with that job."""
         # joblib's queue serves a single loop, which is idle only by chance.
         if self._was_idle and not self._is_for_joblib:
-            self._was_idle = False
             self.sender.read_files_again()
+            self._was_idle = False
         name = calls[0].name
         items = [call.packed for call in calls]
         tasks = self._add(self._jobs[-1].core, name, items) if self._jobs else None
