@@ -310,8 +310,14 @@ impl FaultInjector {
 
     /// Compares the nodes' files with the blobs in the state, and returns how many belong to none of them.
     pub fn check_blob_files(&self, is_swept: bool) -> usize {
-        let recorded =
+        let mut recorded: std::collections::BTreeSet<Digest> =
             self.oracle.read(|world| world.tenants.blobs().from(Digest::default()).map(|(digest, _)| digest).collect());
+        for digest in self.oracle.packs() {
+            recorded.insert(digest);
+            if let Some(contents) = (1..=NODES).find_map(|node| self.cluster.read_blob_file(node, &digest)) {
+                self.oracle.observe(&Observation::PackRead { digest, contents: &contents });
+            }
+        }
         let files: Vec<_> = (1..=NODES).map(|node| self.cluster.blob_files(node)).collect();
         self.oracle.observe(&Observation::BlobFiles { recorded: &recorded, files: &files, is_swept });
         files.iter().map(|files| files.difference(&recorded).count()).sum()

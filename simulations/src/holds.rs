@@ -1,6 +1,7 @@
 //! What holds each of the project's blobs, computed from events without the hub's index.
 
 use forge_event::{Digest, Event, EventIndex, JobCancelled, JobFailed, JobId, JobSucceeded};
+use forge_projections::World;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -15,11 +16,14 @@ pub(crate) struct Holds {
     outputs: BTreeSet<(JobId, Digest)>,
     /// The jobs with tasks, which keep what they have written however they end.
     with_tasks: BTreeSet<JobId>,
+    /// Every pack that has been recorded, with its job and size. They count as the blobs of tasks, and not as any of the above.
+    packs: Vec<(JobId, Digest, u64)>,
 }
 
 impl Holds {
     pub fn apply(&mut self, index: EventIndex, event: &Event) {
         match event {
+            Event::BlobRecorded(e) if e.is_pack => self.packs.extend(e.job.map(|job| (job, e.digest, e.bytes))),
             Event::BlobRecorded(e) => {
                 self.sizes.insert(e.digest, e.bytes);
                 match e.job {
@@ -60,6 +64,12 @@ impl Holds {
             }
             _ => {}
         }
+    }
+
+    /// Returns the digest and size of each pack that has not been deleted with its job.
+    pub fn packs<'a>(&'a self, world: &'a World) -> impl Iterator<Item = (Digest, u64)> + 'a {
+        let kept = self.packs.iter().filter(|(job, ..)| world.tenants.blobs().of_tasks().project(*job).is_some());
+        kept.map(|(_, digest, bytes)| (*digest, *bytes))
     }
 
     pub fn of_unfinished_jobs(&self) -> impl Iterator<Item = (JobId, Digest)> {

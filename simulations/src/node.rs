@@ -261,6 +261,12 @@ impl Cluster {
         lock(&self.0.nodes)[&node].blob_folder.digests()
     }
 
+    /// Returns the contents of a node's copy of a blob, if that is intact.
+    pub fn read_blob_file(&self, node: u64, digest: &Digest) -> Option<Vec<u8>> {
+        let path = lock(&self.0.nodes)[&node].blob_folder.file(digest);
+        std::fs::read(path).ok().filter(|contents| Digest::of(contents) == *digest)
+    }
+
     /// Copies all the data of a node, if it is running.
     pub fn image(&self, node: u64) -> Option<NodeImage> {
         let mut dump = Vec::new();

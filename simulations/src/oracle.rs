@@ -35,6 +35,7 @@ struct Inner {
     batches: Vec<(Head, u64)>,
     frames: Vec<Bytes>,
     world: World,
+    holds: crate::holds::Holds,
     /// Set once a batch fails to extend the log. The reference stops advancing at that point.
     chain_broken: bool,
     roots: BTreeMap<u64, Vec<Digest>>,
@@ -47,6 +48,7 @@ struct Inner {
 impl Oracle {
     pub fn new(trace: Trace) -> Oracle {
         Oracle(Arc::new(Mutex::new(Inner {
+            holds: Default::default(),
             batches: Vec::new(),
             frames: Vec::new(),
             world: World::default(),
@@ -75,6 +77,12 @@ impl Oracle {
     /// Reads the reference state as of the latest batch that any node has applied.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         query(&lock(&self.0).world)
+    }
+
+    /// Returns the packs that the cluster has to keep.
+    pub fn packs(&self) -> Vec<Digest> {
+        let inner = lock(&self.0);
+        inner.holds.packs(&inner.world).map(|(digest, _)| digest).collect()
     }
 
     /// Returns the Raft index of the last batch that ends at or before `event`.
@@ -263,6 +271,9 @@ impl Inner {
         }
         self.batches.push((batch.head, batch.raft_index));
         self.frames.push(batch.frame.clone());
+        for (index, event) in batch.batch.events() {
+            self.holds.apply(index, event);
+        }
         self.count(&batch.batch, &before);
         if self.world.head.batches.is_multiple_of(ROOTS_EVERY) {
             let roots = self.world.roots();

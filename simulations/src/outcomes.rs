@@ -111,7 +111,11 @@ impl Tasks {
             }
             Event::ResultReceived(e) => {
                 let results = e.results.iter().flat_map(|run| {
-                    std::iter::repeat_n(run.inline.as_deref().and_then(TaskResult::decode), run.count as usize)
+                    let mut result = run.inline.as_deref().and_then(TaskResult::decode);
+                    if run.place == Some(forge_event::Place::Refused) {
+                        result = result.map(|result| result.not_stored(String::new()));
+                    }
+                    std::iter::repeat_n(result, run.count as usize)
                 });
                 self.received.extend(
                     e.shards

@@ -14,6 +14,17 @@ pub struct Checks {
     pub bits: u32,
 }
 
+/// What has become of a result's *attachment*: the small logs, files and values that its agent has sent with it.
+///
+/// The agent signs a result that names the attachment as if it were a blob. The task's row names this place instead.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub enum Place {
+    /// It starts at this byte of a blob, which has been recorded as a [pack](crate::BlobRecorded::is_pack) of the job.
+    Packed { pack: Digest, offset: u64 },
+    /// The project's quota had no room for it.
+    Refused,
+}
+
 /// A run of identical results for consecutive shards.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct ResultRun {
@@ -23,6 +34,8 @@ pub struct ResultRun {
     pub inline: Option<Vec<u8>>,
     /// Size of one result.
     pub bytes: u64,
+    /// Set if the result had an attachment, and has passed its checks.
+    pub place: Option<Place>,
 }
 
 /// Results from one agent for one job that share an attempt number and a check outcome.

@@ -198,6 +198,8 @@ pub struct BlobRecorded {
     /// Whether only the user who stored the blob, and the agents of the jobs that use it, can read it. A blob that is
     /// also stored without this is not private, so that nobody can hide a file from colleagues who have it too.
     pub is_private: bool,
+    /// Whether a node has made the blob from the [attachments](crate::Place) of the results of `job`.
+    pub is_pack: bool,
 }
 
 /// Deletes an upload that no job holds. If no API key caused the event, the upload's retention period has passed.

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
     Addresses, AgentId, BlobRecorded, Capabilities, Checks, Digest, Epoch, EventIndex, Fact, FailureCode, JobId,
-    JobInputsListed, LeaseId, NodeId, RecordedResult, Run, StagePlanned, Timestamp,
+    JobInputsListed, LeaseId, NodeId, Place, RecordedResult, Run, StagePlanned, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +19,7 @@ pub struct Delivery {
     /// The result itself, if it is stored in the log.
     pub inline: Option<Vec<u8>>,
     pub checks: Checks,
+    pub place: Option<Place>,
 }
 
 /// A request to change the state. Nodes send commands to the leader, which turns them into facts or rejects them.

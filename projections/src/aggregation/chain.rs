@@ -3,6 +3,7 @@
 //! An agent signs the head of its chain, which covers all results up to that point. Only signed results count: an
 //! accepted result that is not signed in time is voided, and its shard is run again.
 
+use crate::adapter::TaskAdapter;
 use crate::cluster::{Deadline, Now};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -59,7 +60,7 @@ impl Outcome {
 pub struct UnsignedResult {
     pub lease: LeaseId,
     pub digest: Digest,
-    /// The result itself, kept only while it may still be folded.
+    /// The result itself, kept only while it may still be folded. It names the place of its attachment.
     #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub inline: Option<Arc<[u8]>>,
     pub checks: Checks,
@@ -192,13 +193,18 @@ impl ResultChains {
     }
 
     /// Adds one undecided result per shard to the agent's chain. The agent has until `deadline` to sign them.
-    pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
+    ///
+    /// `tasks` is the adapter of the job, if that has tasks.
+    pub(crate) fn append(&mut self, e: &ResultReceived, tasks: Option<&dyn TaskAdapter>, deadline: Deadline, now: Now) {
         self.notes.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
         let chain = self.chain_mut(e.agent);
         // A run is one result that the next `run.count` shards all have.
         let mut shards = e.shards.iter();
         for run in &e.results {
-            let inline: Option<Arc<[u8]>> = run.inline.as_deref().map(Into::into);
+            let inline: Option<Arc<[u8]>> = match (run.inline.as_deref(), run.place.zip(tasks)) {
+                (Some(result), Some((place, tasks))) => Some(tasks.place(result, place).into()),
+                (result, _) => result.map(Into::into),
+            };
             for shard in shards.by_ref().take(run.count as usize) {
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
                 chain.head = signing::extend(&chain.head, lease, &run.digest);

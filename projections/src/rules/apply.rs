@@ -173,7 +173,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::TasksResumed(e) => tasks::resumption::apply_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e, adapters),
 
-        Event::ResultReceived(e) => results::apply::received(world, e),
+        Event::ResultReceived(e) => results::apply::received(world, e, adapters),
         Event::ResultAccepted(e) => results::apply::accepted(world, e, adapters),
         Event::ResultRejected(e) => results::apply::rejected(world, e),
         Event::ResultsSigned(e) => results::apply::signed(world, e, adapters),

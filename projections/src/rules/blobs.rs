@@ -69,10 +69,13 @@ impl World {
     }
 }
 
-/// Returns whether a blob must be checked against the quota: if it is new to its project or, for a task's upload, new
-/// to that attempt.
+/// Returns whether a blob must be checked against the quota: if it is a pack, new to its project or, for a task's
+/// upload, new to that attempt.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     let blobs = world.tenants.blobs();
+    if e.is_pack {
+        return true;
+    }
     if let Some((agent, lease)) = e.uploader
         && world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())
     {
@@ -98,6 +101,10 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
             .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some()));
         ensure(job_takes_blob, || reject(format!("{id} is not an unfinished job of this project")))?;
     }
+    let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
+    ensure(!e.is_pack || (has_tasks && e.uploader.is_none()), || {
+        Rejection::internal("a node makes packs only for jobs with tasks")
+    })?;
     let Some((agent, lease)) = e.uploader else { return Ok(()) };
     ensure(e.job == Some(lease.job) && e.name.is_none(), || {
         Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
@@ -196,12 +203,17 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
-/// Records a blob from a client, the hub or an agent. The records of tasks' uploads go to disk.
+/// Records a blob from a client, the hub or an agent. The records of what tasks have written go to disk.
 pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
     let now = world.now();
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     let owner = e.job.and_then(|job| world.tenants.user_of(world.jobs[job].by.key));
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
+    if let Some(job) = e.job
+        && e.is_pack
+    {
+        return record_product(world, job, e);
+    }
     // Only an agent's blob has an uploader. Any other comes from the hub if it names a job, and otherwise from a
     // client.
     let Some((agent, lease)) = e.uploader else {
@@ -221,20 +233,27 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
         let is_output = false;
         blobs.record(e, owner, is_output, now);
     } else if is_new {
-        blobs.record_of_task(e.project, lease.job, owner, e.bytes);
         if world.has_blob_access(agent, lease) {
             world.scheduler.record_upload(agent, e.digest, e.bytes);
         }
-        let blob = TaskBlob {
-            digest: e.digest,
-            bytes: e.bytes,
-            job: lease.job,
-            recorded: now.index,
-            is_private: false,
-            is_from_agent: true,
-            task: Some(lease.shard),
-            agent: if world.jobs[lease.job].is_verifiable() { Some(agent) } else { None },
-        };
-        world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
+        record_product(world, lease.job, e);
     }
+}
+
+/// Records a blob with the logs, files or values of a job's tasks.
+fn record_product(world: &mut World, job: JobId, e: &BlobRecorded) {
+    let owner = world.tenants.user_of(world.jobs[job].by.key);
+    world.tenants.blobs_mut().record_of_task(e.project, job, owner, e.bytes);
+    let (agent, lease) = e.uploader.unzip();
+    let blob = TaskBlob {
+        digest: e.digest,
+        bytes: e.bytes,
+        job,
+        recorded: world.now().index,
+        is_private: false,
+        is_from_agent: true,
+        task: lease.map(|lease| lease.shard),
+        agent: if world.jobs[job].is_verifiable() { agent } else { None },
+    };
+    world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
 }

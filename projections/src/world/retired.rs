@@ -52,7 +52,7 @@ pub struct TaskBlob {
     pub recorded: EventIndex,
     /// Whether only the job's own tasks may read the blob. See [`forge_event::BlobRecorded::is_private`].
     pub is_private: bool,
-    /// Whether an attempt has uploaded the blob. Each upload has its own record, so that none can remove another.
+    /// Whether the blob is an attempt's upload, or a pack. Each has its own record, so that none can remove another.
     pub is_from_agent: bool,
     /// The task whose attempt has uploaded the blob, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]

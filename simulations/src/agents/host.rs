@@ -173,13 +173,14 @@ impl SimHost {
             if let Some(result) = program::result(&shard.assign, &self.agent) {
                 let lease = *lease;
                 let duration_ms = self.agent.behaviour.claimed_ms(result.duration_ms);
-                return Some(self.finish(lease, Ok(TaskResult { duration_ms, ..result }.encode())));
+                let (result, attachment) = program::attach(lease.shard, TaskResult { duration_ms, ..result });
+                return Some(self.finish(lease, Ok(result.encode()), attachment));
             }
             let Assign { kind, payload, blobs, .. } = &shard.assign;
             let Some(access) = blobs.clone() else {
                 let lease = *lease;
                 let result = work::compute(kind, payload).ok_or(FailureCode::BadPayload);
-                return Some(self.finish(lease, result));
+                return Some(self.finish(lease, result, Vec::new()));
             };
             let SimAgent { number, cluster, network, trace, rng, .. } = &mut self.agent;
             let cluster = cluster.clone();
@@ -191,11 +192,13 @@ impl SimHost {
         None
     }
 
-    fn finish(&mut self, lease: LeaseId, result: Result<Vec<u8>, FailureCode>) -> ShardEvent {
+    fn finish(&mut self, lease: LeaseId, result: Result<Vec<u8>, FailureCode>, attachment: Vec<u8>) -> ShardEvent {
         self.stop(lease);
         self.start_waiting();
         let outcome = match result {
-            Ok(honest) => AttemptOutcome::of(self.agent.behaviour.result(honest, &mut self.agent.rng)),
+            Ok(honest) => {
+                AttemptOutcome::with_attachment(self.agent.behaviour.result(honest, &mut self.agent.rng), attachment)
+            }
             Err(code) => AttemptOutcome::Failed { code, detail: String::new() },
         };
         ShardEvent::Ended(lease, outcome)
@@ -291,7 +294,7 @@ impl Host for SimHost {
                 done.next().map_or(Poll::Pending, Poll::Ready)
             });
             tokio::select! { biased;
-                (lease, result) = transferred => return self.finish(lease, result),
+                (lease, result) = transferred => return self.finish(lease, result, Vec::new()),
                 () = sleep_until(next) => {}
                 Ok(()) = self.agent.released.changed() => self.release(),
             }

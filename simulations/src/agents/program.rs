@@ -2,9 +2,9 @@
 
 use super::SimAgent;
 use crate::rng::SimRng;
-use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
+use forge_adapters::command::{self, EarlierCalls, Log, Outcome, Slice, TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
-use forge_event::{JobId, JobSubmitted, ShardIndex};
+use forge_event::{Digest, JobId, JobSubmitted, ShardIndex};
 use forge_projections::World;
 use forge_projections::jobs::Independence;
 use forge_protocol::Assign;
@@ -24,6 +24,30 @@ pub const FAILING: &str = "failing";
 /// Returns the record of a Python call.
 pub fn value_of(task: u32) -> Vec<u8> {
     record::encode(Status::Returned, &[task as u8])
+}
+
+/// Returns the line that a command prints. Some print nothing, and the same tasks of different jobs print the same.
+pub fn stdout_of(task: ShardIndex) -> Vec<u8> {
+    if task % 3 == 2 { Vec::new() } else { format!("this is task {task}\n").into_bytes() }
+}
+
+/// Describes a command's stdout as all of its result's attachment.
+fn log_of(task: ShardIndex) -> Option<Log> {
+    let stdout = stdout_of(task);
+    if stdout.is_empty() {
+        return None;
+    }
+    let digest = Digest::of(&stdout);
+    Some(Log { kept: Slice { digest, offset: 0, bytes: stdout.len() as u64 }, digest, ..Log::default() })
+}
+
+/// Returns a result with its attachment. A task that was stopped has none, because a real agent uploads its logs.
+pub(super) fn attach(task: ShardIndex, result: TaskResult) -> (TaskResult, Vec<u8>) {
+    if result.stdout.is_some() && matches!(result.outcome, Outcome::Exited(_) | Outcome::Signalled(_)) {
+        (result, stdout_of(task))
+    } else {
+        (TaskResult { stdout: None, ..result }, Vec::new())
+    }
 }
 
 /// Returns what a command delivers when the hub stops it, or `None` for a shard that saves no checkpoints.
@@ -49,6 +73,7 @@ fn variant_of(job: &JobSubmitted, task: ShardIndex, variant: u32) -> TaskResult 
     let mut result = TaskResult { outcome: Outcome::Exited(has_failed.into()), ..TaskResult::default() };
     if job.kind == command::KIND {
         result.fields = Some(serde_json::json!({"x": variant}).to_string());
+        result.stdout = log_of(task);
     } else {
         result.value = Some(TaskValue::Inline(value_of(task + variant)));
         result.earlier = Some(EarlierCalls::default());
@@ -124,7 +149,8 @@ pub(super) fn result(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
             payload if rng.chance(200) => Outcome::Checkpointed(payload.program.digest),
             _ => outcome(rng, 7),
         };
-        return Some(TaskResult { outcome, duration_ms: duration_ms.min(terms.time_left.0), ..TaskResult::default() });
+        let duration_ms = duration_ms.min(terms.time_left.0);
+        return Some(TaskResult { outcome, duration_ms, stdout: log_of(lease.shard), ..TaskResult::default() });
     }
     let mut earlier = EarlierCalls::default();
     loop {

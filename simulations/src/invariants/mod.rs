@@ -56,6 +56,7 @@ mod result_matches_oracle;
 mod retired_jobs_leave_no_trace;
 pub mod retries_resume;
 mod rolled_back_node_is_repaired;
+mod rows_have_their_logs;
 mod runnable_work_starts;
 pub mod salvages_are_kept;
 pub mod secrets_are_provided;
@@ -107,6 +108,8 @@ pub enum Observation<'a> {
     /// The blobs in the state, and those that each node has a file of. If the cluster `is_swept`, it has been idle long
     /// enough to delete and fetch files.
     BlobFiles { recorded: &'a BTreeSet<Digest>, files: &'a [BTreeSet<Digest>], is_swept: bool },
+    /// The contents of a pack that the cluster has to keep.
+    PackRead { digest: Digest, contents: &'a [u8] },
     /// A node that had reached `applied` was rolled back to an earlier copy of its data.
     RolledBack { node: u64, applied: Head },
     /// An agent found that the hub's record of its results differs from its own.
@@ -217,6 +220,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),
         Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
         Box::new(shortages_hold_work_back::ShortagesHoldWorkBack),
+        Box::new(rows_have_their_logs::RowsHaveTheirLogs::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),

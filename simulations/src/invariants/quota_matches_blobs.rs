@@ -29,7 +29,8 @@ impl Invariant for QuotaMatchesBlobs {
             format!("{} blobs are held, but the state has {}; see {:?}", held.len(), known.len(), odd())
         })?;
         let usage = blobs.usage(PROJECT);
-        let expected = (held.len() as u64, held.values().sum::<u64>());
+        let sizes = Vec::from_iter(held.values().copied().chain(self.holds.packs(world).map(|(_, bytes)| bytes)));
+        let expected = (sizes.len() as u64, sizes.iter().sum::<u64>());
         ensure((usage.count, usage.bytes) == expected, || {
             format!("the project is charged for {usage:?}, but has {} blobs of {} bytes", expected.0, expected.1)
         })?;

@@ -35,7 +35,7 @@ const DIALS_MAX: usize = 64;
 const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: attempt_streams_max(1),
     stream_window_bytes: 256 * 1024,
-    window_bytes: 2 * 1024 * 1024,
+    window_bytes: forge_protocol::limits::WINDOW_BYTES,
     idle_timeout: Duration::from_millis(IDLE_TIMEOUT_MS),
     keep_alive: Some(Duration::from_millis(KEEP_ALIVE_MS)),
 };

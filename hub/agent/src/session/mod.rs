@@ -1,5 +1,6 @@
 //! Drives one connection to a hub, passing messages between the streams, the state machine and the host.
 
+mod attachments;
 mod end;
 mod host;
 mod reports;
@@ -9,6 +10,7 @@ mod streams;
 pub use end::End;
 pub use host::{Host, ShardEvent};
 
+use attachments::Attachments;
 use forge_event::RevokeReason::{Cancelled, Unfunded};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Capabilities, Digest, LeaseId, ResultOutcome, signing};
@@ -208,6 +210,7 @@ async fn open<'a, C: Connection, H: Host>(
         control,
         tasks: FuturesUnordered::new(),
         streams: BTreeMap::new(),
+        attachments: Attachments::new(),
         timer: Box::pin(tokio::time::sleep_until(report_at)),
         report_at,
         save_at: Instant::now() + SAVE_INTERVAL,
@@ -235,6 +238,7 @@ struct Session<'a, C: Connection, H> {
     tasks: FuturesUnordered<BoxFuture<'static, StreamResult<C>>>,
     /// The sending halves of attempts that have no outcome yet.
     streams: BTreeMap<LeaseId, C::Sender>,
+    attachments: Attachments<C::Sender>,
     timer: Pin<Box<Sleep>>,
     report_at: Instant,
     save_at: Instant,
@@ -329,8 +333,11 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         if matches!(self.leaving, Leaving::Left(_)) { End::Left } else { End::of(self.connection, true) }
     }
 
-    /// Sends any control messages that are due, and arms the timer for the next ones.
+    /// Sends any attachments and control messages that are due, and arms the timer for the next ones.
     async fn send_due(&mut self, order: Order) -> Result<(), End> {
+        while let Some((lease, send)) = self.attachments.pop() {
+            self.write_outcome(lease, send);
+        }
         let now = self.agent.now();
         if let Some(due) = self.agent.machine.poll_signature(now) {
             let message = signing::message(self.agent.machine.agent(), due.upto, &due.head);
@@ -490,6 +497,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
 
     /// Handles the hub's last message about an attempt: an acknowledgement or a cancellation.
     fn handle_reply(&mut self, lease: LeaseId, reply: HubToAgent) -> Result<(), End> {
+        self.attachments.remove(lease);
         match reply {
             HubToAgent::Ack { position, outcome } => {
                 if let ResultOutcome::Rejected(code) = outcome {
@@ -522,17 +530,18 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
     }
 
-    /// Sends an attempt's result or failure, and finishes the stream.
+    /// Sends an attempt's result or failure, or queues it if it has an attachment.
     fn send_outcome(&mut self, lease: LeaseId, send: C::Sender) {
-        let bytes = match self.agent.machine.outcome(lease) {
-            Some(AttemptOutcome::Result { digest, bytes }) => {
-                frame::encode(&AgentToHub::Result { digest: *digest, bytes: bytes.clone() })
-            }
-            Some(AttemptOutcome::Failed { code, detail }) => {
-                frame::encode(&AgentToHub::Failed { code: code.name().into(), detail: detail.clone() })
-            }
-            None => return,
-        };
+        match self.agent.machine.outcome(lease).map_or(0, AttemptOutcome::attachment_bytes) {
+            0 => self.write_outcome(lease, send),
+            bytes => self.attachments.push(lease, bytes, send),
+        }
+    }
+
+    /// Writes an attempt's result or failure, and finishes the stream.
+    fn write_outcome(&mut self, lease: LeaseId, send: C::Sender) {
+        let Some(outcome) = self.agent.machine.outcome(lease) else { return };
+        let bytes = frame::encode(&outcome.to_message());
         let finish = true;
         self.write(lease, send, bytes, finish);
     }

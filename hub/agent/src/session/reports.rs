@@ -1,6 +1,7 @@
 //! What a session tells the hub at regular intervals.
 
 use super::{End, Host, Session};
+use forge_event::{AttemptStatus, LeaseId};
 use forge_network::Connection;
 use forge_protocol::AgentToHub;
 
@@ -27,10 +28,17 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         let shards = self.agent.progress();
         if !shards.is_empty() || self.reported.is_none_or(|last| last.abs_diff(load) >= REPORT_PERMILLE) {
             self.reported = Some(load);
-            let attempts = shards.iter().filter_map(|(lease, _)| self.agent.host.status(*lease)).collect();
+            let attempts = shards.iter().filter_map(|(lease, _)| self.status(*lease)).collect();
             let samples = shards.iter().filter_map(|(lease, _)| self.agent.host.sample(*lease)).collect();
             self.send_control(&AgentToHub::Report { load_permille: load, shards, attempts, samples }).await?;
         }
         Ok(())
+    }
+
+    fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
+        match self.agent.machine.outcome(lease) {
+            Some(outcome) => self.attachments.status(lease, outcome),
+            None => self.agent.host.status(lease),
+        }
     }
 }

@@ -4,15 +4,16 @@ use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::LeaseId;
 use forge_protocol::{AgentSession, AttemptOutcome};
 
-/// Returns what to salvage of an outcome that has come too late, if it is that of a task which did not run to its end.
+/// Returns whether a result is that of a task which did not run to its end.
+pub(crate) fn is_worthwhile(result: &TaskResult) -> bool {
+    result.checkpoint().is_some() || matches!(result.outcome, Outcome::Interrupted | Outcome::Timeout)
+}
+
+/// Returns what to salvage of an outcome that has come too late, if anything.
 pub(crate) fn of(outcome: &AttemptOutcome) -> Option<Vec<u8>> {
     let AttemptOutcome::Result { bytes, .. } = outcome else { return None };
-    let result = TaskResult::decode(bytes)?;
-    let outcome = match result.checkpoint() {
-        Some(digest) => Outcome::Checkpointed(digest),
-        None if matches!(result.outcome, Outcome::Interrupted | Outcome::Timeout) => Outcome::Interrupted,
-        None => return None,
-    };
+    let result = TaskResult::decode(bytes).filter(is_worthwhile)?;
+    let outcome = result.checkpoint().map_or(Outcome::Interrupted, Outcome::Checkpointed);
     Some(result.without_products(outcome).encode())
 }
 

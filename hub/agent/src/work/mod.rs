@@ -3,9 +3,9 @@
 pub(crate) mod activity;
 mod host;
 mod linger;
-mod packs;
 pub(crate) mod pool;
 mod prefetch;
+mod products;
 mod report;
 mod shortages;
 #[cfg(test)]
@@ -28,10 +28,9 @@ use forge_protocol::message::WorkerGroup;
 use forge_protocol::{Assign, AttemptOutcome, RunQueue, TaskSample};
 use futures::future::BoxFuture;
 use host::{Checkpoints, ShardHost};
-use packs::Packs;
 use pool::{Pool, ReadyShard};
 use prefetch::Prefetch;
-use report::Report;
+use report::{Computed, Report};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -60,7 +59,6 @@ pub(crate) struct Work {
     prefetches: BTreeMap<LeaseId, Prefetch>,
     /// The shards that have started and have no outcome yet, including tasks that only wait for an upload.
     running: BTreeMap<LeaseId, ShardHost>,
-    packs: Packs,
     /// Events that have not been sent to the hub yet.
     events: VecDeque<ShardEvent>,
     /// The latest time to send `events`, while they wait for further results.
@@ -105,7 +103,6 @@ impl Work {
             waiting_tasks: BTreeMap::new(),
             prefetches: BTreeMap::new(),
             running: BTreeMap::new(),
-            packs: Packs::default(),
             events: VecDeque::new(),
             send_at: None,
             successors: BTreeMap::new(),
@@ -162,7 +159,7 @@ impl Work {
             return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
         }
         if executor.is_instant(&assign.payload) {
-            return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default())));
+            return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default()).map(Computed::from)));
         }
         if assign.task.is_some() && self.shutdown.has_begun() {
             return Some(handed_back(SHUTTING_DOWN));
@@ -323,14 +320,8 @@ impl Work {
                 self.hand_back(lease, "the agent had no free CPU in time");
                 continue;
             }
-            while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
-                self.pool.upload(job, members, self.report_sender.clone());
-            }
-            // Wait for a report, but wake up for the next hand-back, pack upload, end of a hold or sending of results.
-            let due = [next_hand_back.map(|(at, _)| at), self.packs.next_due(), hold_end, self.send_at]
-                .into_iter()
-                .flatten()
-                .min();
+            // Wait for a report, but wake up for the next hand-back, end of a hold or sending of results.
+            let due = [next_hand_back.map(|(at, _)| at), hold_end, self.send_at].into_iter().flatten().min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
                 None => self.reports.recv().await,
@@ -351,16 +342,6 @@ impl Work {
             }
             Report::SetAside(lease) => self.set_aside(lease),
             Report::Uploading(lease) => self.release(lease),
-            Report::Packed(member) => {
-                self.release(member.lease);
-                self.packs.add(*member);
-            }
-            Report::Uploaded(job, results) => {
-                self.packs.uploaded(job);
-                for (lease, result) in results {
-                    self.end(lease, result);
-                }
-            }
             Report::Ended(lease, result) => {
                 // Only a task's result waits, because the hub sizes the backlog of other shards by their turnaround.
                 if self.send_at.is_none() && self.running.get(&lease).is_some_and(ShardHost::is_task) {
@@ -394,7 +375,7 @@ impl Work {
     }
 
     /// Forgets a shard that has ended, and queues what there is to report for its lease.
-    fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) {
+    fn end(&mut self, lease: LeaseId, result: Result<Computed, Stop>) {
         let host = self.running.remove(&lease).unwrap_or_default();
         if let Some(code) = shortages::code_of(&result) {
             self.hold_back_waiting(code);
@@ -546,12 +527,13 @@ impl Drop for Work {
 }
 
 /// Returns what the hub still wants to know about a task that has lost its lease: where its logs and its checkpoint are.
-fn salvage(host: &ShardHost, result: Result<Vec<u8>, Stop>) -> Option<TaskResult> {
+fn salvage(host: &ShardHost, result: Result<Computed, Stop>) -> Option<TaskResult> {
     let was_announced = host.attempt().is_some_and(Attempt::is_suspended);
     // The hub has been told that a suspended task is saving, so it needs an answer even if nothing was stored.
     let undelivered = Outcome::NotStored(String::new());
     let decoded = match result {
-        Ok(bytes) if host.is_task() => TaskResult::decode(&bytes),
+        // An attachment is stored only with a result that the hub takes.
+        Ok(Computed { result, attachment }) if host.is_task() && attachment.is_empty() => TaskResult::decode(&result),
         _ => None,
     };
     let Some(result) = decoded else {
@@ -571,17 +553,17 @@ pub(crate) fn handed_back(why: &str) -> AttemptOutcome {
 }
 
 /// Converts an executor's result into the outcome reported to the hub.
-fn outcome(result: Result<Vec<u8>, Stop>) -> AttemptOutcome {
+fn outcome(result: Result<Computed, Stop>) -> AttemptOutcome {
     let failed = |code: FailureCode, mut detail: String| {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
         AttemptOutcome::Failed { code, detail }
     };
     match result {
-        Ok(bytes) if bytes.len() > forge_event::limits::INLINE_BYTES_MAX => failed(
+        Ok(Computed { result, .. }) if result.len() > forge_event::limits::INLINE_BYTES_MAX => failed(
             FailureCode::TooLargeInline,
-            format!("result of {} bytes exceeds the 64 KiB inline limit", bytes.len()),
+            format!("result of {} bytes exceeds the 64 KiB inline limit", result.len()),
         ),
-        Ok(bytes) => AttemptOutcome::of(bytes),
+        Ok(Computed { result, attachment }) => AttemptOutcome::with_attachment(result, attachment),
         Err(Stop::Cancelled) => failed(FailureCode::Cancelled, "the shard was cancelled".into()),
         Err(Stop::BadPayload) => failed(FailureCode::BadPayload, "this agent cannot decode the payload".into()),
         Err(Stop::Failed { code, detail }) => failed(code, detail),

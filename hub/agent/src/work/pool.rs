@@ -1,12 +1,12 @@
 //! Compute threads, shared by all agents in a process.
 
 use super::host::ShardHost;
-use super::packs::{self, Finished, Member};
-use super::report::Report;
+use super::products::Finished;
+use super::report::{Computed, Report};
 use super::shortages::{self, Tasks};
 use crate::attempt::Attempt;
 use crate::executors::{Executor, Registry};
-use forge_event::{FailureCode, JobId, LeaseId};
+use forge_event::{FailureCode, LeaseId};
 use forge_kernels::host::Stop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
@@ -109,28 +109,16 @@ impl Pool {
         let lease = shard.lease;
         let reports = shard.reports.clone();
         let spawned = self.threads.spawn(move || {
-            let started = tokio::time::Instant::now();
             if let Some(attempt) = shard.host.attempt() {
                 shard.registry.make_room_for(&shard.executor, attempt.placement());
             }
             let result = run_watched(&shard, &tasks).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
-            let report = result.and_then(|result| finish(&shard, result, started).map_err(shortages::recode));
+            let result = result.and_then(|result| finish(&shard, result).map_err(shortages::recode));
             // Sending fails only if the agent has stopped, in which case nobody needs the report.
-            let _ = shard.reports.blocking_send(report.unwrap_or_else(|stop| Report::Ended(shard.lease, Err(stop))));
+            let _ = shard.reports.blocking_send(Report::Ended(shard.lease, result));
         });
         if let Err(stop) = spawned {
             let _ = reports.try_send(Report::Ended(lease, Err(stop)));
-        }
-    }
-
-    /// Uploads a pack of one job's tasks.
-    pub(crate) fn upload(&self, job: JobId, members: Vec<Member>, reports: mpsc::Sender<Report>) {
-        let leases = Vec::from_iter(members.iter().map(|member| member.lease));
-        let sender = reports.clone();
-        let upload = move || drop(sender.blocking_send(Report::Uploaded(job, packs::upload(members))));
-        if let Err(stop) = self.threads.spawn(upload) {
-            let results = leases.into_iter().map(|lease| (lease, Err(stop.clone()))).collect();
-            let _ = reports.try_send(Report::Uploaded(job, results));
         }
     }
 
@@ -141,21 +129,22 @@ impl Pool {
     }
 }
 
-/// Deals with the logs and files that the executor has left, if any, and returns the shard's last report.
-fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) -> Result<Report, Stop> {
+/// Attaches or uploads the logs and files that the executor has left, if any.
+fn finish(shard: &ReadyShard, result: Vec<u8>) -> Result<Computed, Stop> {
     let finished = match shard.host.attempt() {
-        Some(attempt) => Finished::of(attempt, &result, started)?,
+        Some(attempt) => Finished::of(attempt, &result)?,
         None => None,
     };
     match finished {
-        None => Ok(Report::Ended(shard.lease, Ok(result))),
-        Some(finished) if finished.is_small() && !shard.host.is_revoked() => {
-            Ok(Report::Packed(Box::new(finished.into_member()?)))
+        None => Ok(result.into()),
+        Some(finished) if finished.is_attachable() && !shard.host.is_revoked() => {
+            let (result, attachment) = finished.attach()?;
+            Ok(Computed { result, attachment })
         }
         Some(finished) => {
             // Have the shard's resources freed before the upload, which may take long.
             let _ = shard.reports.blocking_send(Report::Uploading(shard.lease));
-            Ok(Report::Ended(shard.lease, Ok(finished.upload_alone()?)))
+            Ok(finished.upload()?.into())
         }
     }
 }

@@ -1,7 +1,6 @@
 //! What the compute threads tell their agent.
 
-use super::packs::Member;
-use forge_event::{JobId, LeaseId};
+use forge_event::LeaseId;
 use forge_kernels::host::Stop;
 
 #[derive(Debug)]
@@ -17,9 +16,19 @@ pub(crate) enum Report {
     SetAside(LeaseId),
     /// A task's program has ended, and its thread is uploading its logs and files. `Ended` follows.
     Uploading(LeaseId),
-    /// A task's program has ended, and its logs and files are ready to be added to a pack. `Uploaded` follows.
-    Packed(Box<Member>),
-    /// The upload of a job's pack has ended, and so have its tasks.
-    Uploaded(JobId, Vec<(LeaseId, Result<Vec<u8>, Stop>)>),
-    Ended(LeaseId, Result<Vec<u8>, Stop>),
+    Ended(LeaseId, Result<Computed, Stop>),
+}
+
+/// What a shard has produced.
+#[derive(Debug)]
+pub(crate) struct Computed {
+    pub result: Vec<u8>,
+    /// The logs, files and values of a task that has not uploaded them.
+    pub attachment: Vec<u8>,
+}
+
+impl From<Vec<u8>> for Computed {
+    fn from(result: Vec<u8>) -> Computed {
+        Computed { result, attachment: Vec::new() }
+    }
 }

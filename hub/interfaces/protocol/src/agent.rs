@@ -5,7 +5,7 @@
 
 use crate::Now;
 use crate::limits::{PRESENTED_MAX, SIGN_IDLE_MS, SIGN_JOB_MS, SIGN_RESULTS, SIGN_WAIT_MS};
-use crate::message::{Hello, LeaseState, Welcome};
+use crate::message::{AgentToHub, Hello, LeaseState, Welcome};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -14,14 +14,48 @@ use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode,
 /// How an attempt ended on the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttemptOutcome {
-    Result { digest: Digest, bytes: Vec<u8> },
-    Failed { code: FailureCode, detail: String },
+    /// `attachment` has the logs, files and values of a task that has not uploaded them, and is otherwise empty.
+    Result {
+        digest: Digest,
+        bytes: Vec<u8>,
+        attachment: Vec<u8>,
+    },
+    Failed {
+        code: FailureCode,
+        detail: String,
+    },
 }
 
 impl AttemptOutcome {
     /// Wraps a result and computes its digest.
     pub fn of(bytes: Vec<u8>) -> AttemptOutcome {
-        AttemptOutcome::Result { digest: Digest::of(&bytes), bytes }
+        AttemptOutcome::with_attachment(bytes, Vec::new())
+    }
+
+    /// Like [`AttemptOutcome::of`], for a result whose slices refer to `attachment`.
+    pub fn with_attachment(bytes: Vec<u8>, attachment: Vec<u8>) -> AttemptOutcome {
+        AttemptOutcome::Result { digest: Digest::of(&bytes), bytes, attachment }
+    }
+
+    /// Returns the size of the attachment, or 0 if there is none.
+    pub fn attachment_bytes(&self) -> usize {
+        match self {
+            AttemptOutcome::Result { attachment, .. } => attachment.len(),
+            AttemptOutcome::Failed { .. } => 0,
+        }
+    }
+
+    /// Returns the last message of the attempt's stream.
+    pub fn to_message(&self) -> AgentToHub {
+        match self.clone() {
+            AttemptOutcome::Result { digest, bytes, attachment } if attachment.is_empty() => {
+                AgentToHub::Result { digest, bytes }
+            }
+            AttemptOutcome::Result { digest, bytes, attachment } => {
+                AgentToHub::ResultWithAttachment { digest, bytes, attachment }
+            }
+            AttemptOutcome::Failed { code, detail } => AgentToHub::Failed { code: code.name().into(), detail },
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::message::{CancelReason, Signature};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{Checks, Digest, EventIndex, FailureCode, LeaseId, LostReason, RecordedResult, ResultOutcome};
+use forge_event::{Checks, Digest, EventIndex, FailureCode, LeaseId, LostReason, Place, RecordedResult, ResultOutcome};
 
 /// A result and the outcome of the hub's structural checks on it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,6 +21,8 @@ pub struct Delivery {
     pub digest: Digest,
     pub bytes: Vec<u8>,
     pub checks: Checks,
+    /// Where the node has stored the result's attachment, if it has one.
+    pub place: Option<Place>,
 }
 
 /// Correlates a submission with the leader's reply.

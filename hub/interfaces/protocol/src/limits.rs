@@ -22,6 +22,14 @@ pub const HUB_ADDRESSES_MAX: usize = 64;
 /// Maximum size of a failed attempt's error output, matching what the log stores.
 pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
 
+/// Maximum size of the logs, files and values that are sent with a result.
+pub const ATTACHMENT_BYTES_MAX: usize = 256 << 10;
+/// An agent sends no further attachment while this many bytes of them are unacknowledged. That leaves room in
+/// [`WINDOW_BYTES`] for its other messages, however thin its uplink.
+pub const ATTACHMENTS_IN_FLIGHT_BYTES: usize = 2 << 20;
+/// The flow control window of a connection, in each direction.
+pub const WINDOW_BYTES: u32 = 4 << 20;
+
 /// How often an agent that holds leases reports them. The hub renews only leases that are reported.
 pub const PROGRESS_INTERVAL_MS: u64 = 2_000;
 

@@ -61,6 +61,15 @@ pub enum AgentToHub {
     Saving { lease: LeaseId },
     /// Request stream: the workers that [`HubToAgent::RetireWorkers`] named have exited.
     WorkersRetired,
+    /// Attempt stream, last message: a task's result, with the contents of the only blob that it names. The hub stores
+    /// them, so they are not uploaded.
+    ResultWithAttachment {
+        digest: Digest,
+        bytes: Vec<u8>,
+        /// At most [`crate::limits::ATTACHMENT_BYTES_MAX`].
+        #[serde(serialize_with = "forge_event::byte_string::serialize")]
+        attachment: Vec<u8>,
+    },
 }
 
 /// A message from the hub to the agent.

@@ -132,12 +132,6 @@ impl RunQueue {
         self.waiting.iter()
     }
 
-    /// Returns whether any shard of a job is waiting or running.
-    pub fn has_shard_of(&self, job: JobId) -> bool {
-        let running = self.running.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
-        running.is_some_and(|(lease, _)| lease.job == job) || self.waiting.iter().any(|assign| assign.lease.job == job)
-    }
-
     /// Returns what the running shards have not reserved.
     pub fn free(&self) -> Resources {
         self.free
@@ -224,11 +218,7 @@ mod tests {
         assert_eq!(started(&mut queue), [1]);
         queue.withdraw(lease(2));
         queue.finish(lease(1));
-        assert!(queue.has_shard_of(JobId(1)), "one is waiting");
         assert_eq!(started(&mut queue), [3]);
-        assert_eq!([0, 1, 2].map(|job| queue.has_shard_of(JobId(job))), [false, true, false]);
-        queue.finish(lease(3));
-        assert!(!queue.has_shard_of(JobId(1)));
     }
 
     #[test]

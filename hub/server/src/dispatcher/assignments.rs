@@ -3,6 +3,7 @@
 //! Unlike other effects, an assignment needs no start record: `shard.assigned` serves as one.
 
 use super::Dispatcher;
+use super::attachment::{Attachment, WithAttachment};
 use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, Owner};
 use forge_adapters::command::verify::CHECK_SLICE;
@@ -117,32 +118,59 @@ impl JobCache {
     }
 
     /// Returns the checks that read blobs, if the job uses any. They are slow, so they run outside the session task.
-    pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
+    pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId, attachment: Option<Attachment>) -> Option<BlobChecks> {
         let (job, plan, shard) = self.job(hub, lease)?;
         if !job.uses_blobs {
             return None;
         }
-        Some(BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
+        Some(BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard, attachment })
     }
 
     /// Runs the blob checks on a task's result synchronously. Returns `None` if the result is large, or if the checks
     /// have to read a blob or wait for the log.
-    pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
+    pub fn check_task_blobs(
+        &mut self,
+        hub: &Hub,
+        lease: LeaseId,
+        result: &[u8],
+        attachment: Option<&Attachment>,
+    ) -> Option<Checks> {
         let (job, plan, shard) =
             self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
-        if job.has_claims_to_check(result) {
+        if attachment.is_none() && job.has_claims_to_check(result) {
             return None;
         }
         let sizes = Sizes(hub, Owner::Job(job.submitted.project, lease.job));
-        let bits = job.adapter.check_blobs(&job.spec, &plan, shard, result, &sizes).ok()?;
+        let bits =
+            job.adapter.check_blobs(&job.spec, &plan, shard, result, &WithAttachment(attachment, &sizes)).ok()?;
         Some(Checks { bits })
     }
 
-    /// Runs the adapter's fast checks on a result. Returns `None` in the same cases as [`JobCache::assign`].
-    pub fn check(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
-        let (job, plan, shard) = self.job(hub, lease)?;
+    /// Runs the adapter's fast checks on a result, and matches its attachment against it.
+    ///
+    /// # Errors
+    /// The code with which the attempt fails, if it cannot have a result like this.
+    pub fn check(
+        &mut self,
+        hub: &Hub,
+        lease: LeaseId,
+        result: &[u8],
+        attachment: Option<&Attachment>,
+    ) -> Result<Checks, FailureCode> {
+        let (job, plan, shard) = self.job(hub, lease).ok_or(FailureCode::NotDispatchable)?;
+        if attachment.is_some() && !job.has_tasks {
+            return Err(FailureCode::NotATask);
+        }
         let bits = job.adapter.check_result(&job.spec, &plan, shard, result);
-        Some(Checks { bits })
+        if let Some(attachment) = attachment
+            && bits == 0
+        {
+            let result = TaskResult::decode(result).expect("the result has passed its other checks");
+            if !attachment.matches(lease.shard, &result, job.submitted.asks_for_verification()) {
+                return Ok(Checks { bits: CHECK_SLICE });
+            }
+        }
+        Ok(Checks { bits })
     }
 
     /// Returns a lease's job, the plan it follows, and the shard's index within that plan.
@@ -267,6 +295,8 @@ pub struct BlobChecks {
     id: JobId,
     plan: Arc<[u8]>,
     shard: ShardIndex,
+    /// The result's attachment, which has been [matched](Attachment::matches) against it.
+    attachment: Option<Attachment>,
 }
 
 impl BlobChecks {
@@ -274,7 +304,7 @@ impl BlobChecks {
     /// blobs.
     pub fn for_checkpoint(hub: &Hub, lease: LeaseId, plan: Vec<u8>) -> Option<BlobChecks> {
         let job = Job::read(hub, lease).filter(|job| job.uses_blobs)?;
-        Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0 })
+        Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0, attachment: None })
     }
 
     /// Like [`BlobChecks::run`], but also checks the claimed digests of a task that is compared, and retries after a
@@ -290,9 +320,10 @@ impl BlobChecks {
         checks: Checks,
     ) -> Result<(Vec<u8>, Checks), Fault> {
         let may_wait = || dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
+        let has_claims = self.attachment.is_none() && self.job.has_claims_to_check(&result);
         loop {
             let mut outcome = self.clone().run(dispatcher.clone(), result.clone(), checks).await;
-            if matches!(outcome, Ok((_, Checks { bits: 0 }))) && self.job.has_claims_to_check(&result) {
+            if matches!(outcome, Ok((_, Checks { bits: 0 }))) && has_claims {
                 let bits = self.check_claims(&dispatcher, agent, lease.shard, &result).await;
                 outcome = bits.map(|bits| (result.clone(), Checks { bits }));
             }
@@ -344,10 +375,10 @@ impl BlobChecks {
         checks: Checks,
     ) -> Result<(Vec<u8>, Checks), Fault> {
         let hub = &dispatcher.hub;
-        let BlobChecks { job, id, plan, shard } = self;
+        let BlobChecks { job, id, plan, shard, attachment } = self;
         let spec = job.spec.clone();
         let project = job.submitted.project;
-        let holds_blobs = || job.holds_blobs_of(hub, id, &plan, &result);
+        let holds_blobs = || if attachment.is_some() { Ok(true) } else { job.holds_blobs_of(hub, id, &plan, &result) };
         if !holds_blobs()? {
             catch_up(hub).await?;
         }
@@ -356,7 +387,9 @@ impl BlobChecks {
         }
         let adapter = job.adapter;
         let result_copy = result.clone();
-        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &result_copy, blobs);
+        let check = move |blobs: &dyn Blobs| {
+            adapter.check_blobs(&spec, &plan, shard, &result_copy, &WithAttachment(attachment.as_ref(), blobs))
+        };
         let bits =
             super::checks::run(&dispatcher, (project, id), Owner::Job(project, id), Digest::of(&result), check).await?;
         Ok((result, Checks { bits: checks.bits | bits }))

@@ -4,12 +4,13 @@
 use super::{Dispatcher, agent_of, enrol, session, status};
 use crate::handle::Hub;
 use bytes::Bytes;
+use forge_event::limits::INLINE_BYTES_MAX;
 use forge_network::{
     ConnectionSettings, HandshakeLimit, Identity, application_protocol, bind_endpoint, peer_key, tunnel,
 };
 use forge_projections::explain::Explainer;
 use forge_protocol::greeting::Mismatch;
-use forge_protocol::limits::{CONTROL_STREAMS_MAX, IDLE_TIMEOUT_MS};
+use forge_protocol::limits::{ATTACHMENT_BYTES_MAX, CONTROL_STREAMS_MAX, IDLE_TIMEOUT_MS, WINDOW_BYTES};
 use forge_protocol::{ALPN_AGENT, ALPN_ENROL, ALPN_STATUS, CloseCode};
 use futures::{Sink, Stream};
 use quinn::{Connection, Endpoint, EndpointConfig, Incoming, ServerConfig};
@@ -28,9 +29,9 @@ const INCOMING_MAX: usize = 4096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTINGS: ConnectionSettings = ConnectionSettings {
     streams_max: CONTROL_STREAMS_MAX,
-    // The stream window is large enough for a complete inline result.
-    stream_window_bytes: 96 * 1024,
-    window_bytes: 1 << 20,
+    // The stream window is large enough for a result with its attachment.
+    stream_window_bytes: (INLINE_BYTES_MAX + ATTACHMENT_BYTES_MAX) as u32 + 1024,
+    window_bytes: WINDOW_BYTES,
     idle_timeout: Duration::from_millis(IDLE_TIMEOUT_MS),
     keep_alive: None,
 };

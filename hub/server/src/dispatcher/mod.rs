@@ -4,6 +4,7 @@
 //! to the log.
 
 mod assignments;
+mod attachment;
 mod checkpoint;
 mod checks;
 mod enrol;
@@ -11,6 +12,7 @@ mod join;
 mod lazy_timer;
 mod listener;
 mod observe;
+mod packs;
 mod requests;
 mod resume;
 mod router;
@@ -32,6 +34,7 @@ use forge_event::AgentId;
 use forge_projections::World;
 use forge_protocol::HubAddress;
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
+use futures::FutureExt;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -52,6 +55,7 @@ pub struct Dispatcher {
     /// How agents reach the REST API, or `None` if the node cannot grant access to blobs.
     rest: Option<RestAccess>,
     sessions: Sessions,
+    packer: Arc<packs::Packer>,
     mismatches: enrol::MismatchLog,
 }
 
@@ -71,6 +75,7 @@ impl Dispatcher {
             metrics,
             rest,
             sessions: Sessions::default(),
+            packer: Arc::default(),
             mismatches: enrol::MismatchLog::default(),
         })
     }
@@ -80,9 +85,11 @@ impl Dispatcher {
         &self.sessions
     }
 
-    /// Spawns crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is
+    /// Spawns packing, crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is
     /// cancelled.
     pub fn spawn_background_tasks(&self, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
+        let packing = self.packer.clone().run(self.hub.clone(), self.blobs.clone());
+        tasks.spawn(stop.clone().run_until_cancelled_owned(packing).map(drop));
         let hub = self.hub.clone();
         let sessions = self.sessions.clone();
         let stop = stop.clone();

@@ -90,6 +90,8 @@ struct Session<'a, C: Connection> {
     tasks_max: usize,
     /// Whether a checkpoint is being recorded.
     checkpoint_pending: bool,
+    /// Whether attachments have been queued since the last flush.
+    has_packed: bool,
     /// When the agent may next ask about its cache.
     cached_at: Instant,
     ended: bool,
@@ -140,6 +142,7 @@ impl<'a, C: Connection> Session<'a, C> {
             raised_times: BTreeMap::new(),
             tasks_max: 2 * forge_protocol::limits::attempt_streams_max(cpus) as usize,
             checkpoint_pending: false,
+            has_packed: false,
             cached_at: Instant::now(),
             ended: false,
         }
@@ -234,6 +237,9 @@ impl<'a, C: Connection> Session<'a, C> {
 
     /// Executes the state machine's actions, then sends its submissions to the leader.
     async fn flush(&mut self) {
+        if std::mem::take(&mut self.has_packed) {
+            self.dispatcher.packer.flush();
+        }
         while let Some(action) = self.machine.poll_action() {
             self.act(action).await;
         }

@@ -1,13 +1,15 @@
 //! Operations on individual streams, which run concurrently with a session's other inputs.
 
+use super::attachment::Attachment;
+use super::packs::PackError;
 use forge_api::text;
 use forge_event::limits::INLINE_BYTES_MAX;
-use forge_event::{Checks, Digest, FailureCode, LeaseId};
+use forge_event::{Checks, Digest, FailureCode, LeaseId, Place};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_projections::adapter::Fault;
 use forge_protocol::frame::FrameError;
 use forge_protocol::limits::{DETAIL_BYTES_MAX, FRAME_BYTES_MAX};
-use forge_protocol::{AgentToHub, Assembler};
+use forge_protocol::{AgentToHub, Assembler, Delivery};
 use serde::de::DeserializeOwned;
 use std::io;
 
@@ -37,6 +39,12 @@ pub(super) enum StreamResult<C: Connection> {
     Checked {
         lease: LeaseId,
         outcome: Result<(Vec<u8>, Checks), Fault>,
+        attachment: Option<Attachment>,
+    },
+    /// A valid result, and where its attachment has been stored.
+    Packed {
+        delivery: Delivery,
+        place: Result<Place, PackError>,
     },
     /// The agent reset the stream or exceeded the size limit.
     Broken {

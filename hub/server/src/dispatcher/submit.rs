@@ -87,5 +87,6 @@ fn delivery(d: forge_protocol::Delivery) -> forge_projections::Delivery {
         bytes: d.bytes.len() as u64,
         inline: Some(d.bytes),
         checks: d.checks,
+        place: d.place,
     }
 }

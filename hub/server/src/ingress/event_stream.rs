@@ -139,7 +139,7 @@ impl EventFilter {
 fn job_of_product(event: &Event) -> Option<JobId> {
     match event {
         Event::ResultReceived(e) => Some(e.job),
-        Event::BlobRecorded(e) if e.uploader.is_some() => e.job,
+        Event::BlobRecorded(e) if e.uploader.is_some() || e.is_pack => e.job,
         _ => None,
     }
 }

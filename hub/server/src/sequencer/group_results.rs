@@ -19,7 +19,7 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
             Some(fact) if can_extend(fact) => {
                 fact.shards.push(shard);
                 match fact.results.last_mut() {
-                    Some(run) if run.digest == delivery.digest => run.count += 1,
+                    Some(run) if run.digest == delivery.digest && run.place == delivery.place => run.count += 1,
                     _ => fact.results.push(run_of(delivery)),
                 }
             }
@@ -39,7 +39,8 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
 }
 
 fn run_of(delivery: &Delivery) -> ResultRun {
-    ResultRun { count: 1, digest: delivery.digest, inline: delivery.inline.clone(), bytes: delivery.bytes }
+    let Delivery { digest, bytes, place, .. } = *delivery;
+    ResultRun { count: 1, digest, inline: delivery.inline.clone(), bytes, place }
 }
 
 #[cfg(test)]
@@ -55,6 +56,7 @@ mod tests {
             bytes: bytes.len() as u64,
             inline: Some(bytes.to_vec()),
             checks: Checks::default(),
+            place: None,
         }
     }
 

@@ -160,6 +160,7 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
                 bytes: 0,
                 inline: Some(vec![]),
                 checks: Checks { bits: 0 },
+                place: None,
             })
             .collect();
         let after = hub.read(|w| w.aggregation.chains()[agent].signed);

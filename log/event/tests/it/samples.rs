@@ -89,7 +89,10 @@ fn submitted() -> JobSubmitted {
 }
 
 fn received() -> ResultReceived {
-    let run = |count, inline: Option<Vec<u8>>| ResultRun { count, digest: digest(7), bytes: 2, inline };
+    let run = |count, inline: Option<Vec<u8>>| {
+        let place = if count == 1 { Some(forge_event::Place::Packed { pack: digest(8), offset: 300 }) } else { None };
+        ResultRun { count, digest: digest(7), bytes: 2, inline, place }
+    };
     ResultReceived {
         job: JobId(1842),
         agent: AgentId(37),
@@ -365,6 +368,7 @@ pub fn events() -> Vec<Event> {
             is_reused: true,
             is_implicit: true,
             is_private: false,
+            is_pack: false,
         }
         .into(),
         BlobDeleted { project: ProjectId(3), digest: digest(5) }.into(),

@@ -290,6 +290,10 @@ impl TaskAdapter for Command {
         tasks::Layout::of(plan).parameters
     }
 
+    fn place(&self, result: &[u8], place: forge_event::Place) -> Vec<u8> {
+        task_result::place(result, place)
+    }
+
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
         task_result::outcomes(result)
     }

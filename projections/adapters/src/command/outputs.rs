@@ -63,6 +63,18 @@ impl Outputs {
         entries.iter().filter_map(TreeEntry::stored).chain(tree)
     }
 
+    pub(super) fn slices_mut(&mut self) -> impl Iterator<Item = &mut Slice> {
+        let (entries, tree) = match self {
+            Outputs::Inline(entries) => (&mut entries[..], None),
+            Outputs::Stored { tree, .. } => (&mut [][..], Some(tree)),
+        };
+        let files = entries.iter_mut().filter_map(|entry| match &mut entry.kind {
+            super::EntryKind::File { stored, .. } => Some(stored),
+            _ => None,
+        });
+        files.chain(tree)
+    }
+
     /// Returns the entries.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_contract::adapter::{TaskOutcome, TaskVerdict};
-use forge_event::{Digest, DurationMs};
+use forge_event::{Digest, DurationMs, Place};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -254,6 +254,19 @@ pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     alloc::vec![outcome(earlier.count.into(), &first, first.encode().into()), outcome(1, &last, last.encode().into())]
 }
 
+/// Moves the slices of an attachment to where it is stored, or drops what they hold if it is not.
+pub(super) fn place(bytes: &[u8], place: Place) -> Vec<u8> {
+    let mut result = TaskResult::decode_or_failure(bytes);
+    let Place::Packed { pack, offset } = place else {
+        return result.not_stored("its logs and files would exceed the project's blob quota".into()).encode();
+    };
+    for slice in result.slices_mut() {
+        slice.digest = pack;
+        slice.offset = slice.offset.saturating_add(offset);
+    }
+    result.encode()
+}
+
 impl TaskResult {
     /// Encodes the result, with the text in its outcome truncated to [`PATH_BYTES_MAX`].
     pub fn encode(&self) -> Vec<u8> {
@@ -309,6 +322,25 @@ impl TaskResult {
         }
     }
 
+    /// Returns what is left of a result whose files the hub has refused for this `reason`. An interrupted task keeps its
+    /// outcome, and only loses its logs.
+    pub fn not_stored(self, reason: String) -> TaskResult {
+        let outcome = match &self.outcome {
+            outcome @ (Outcome::Interrupted | Outcome::Checkpointed(_)) => outcome.clone(),
+            _ => Outcome::NotStored(reason),
+        };
+        TaskResult { stdout: None, stderr: None, ..self.without_products(outcome) }
+    }
+
+    /// Returns whether a valid result names all of an attachment with this digest and size, and no other blob.
+    pub fn describes_attachment(&self, digest: Digest, bytes: u64) -> bool {
+        let is_inside = |slice: &Slice| slice.digest == digest && slice.offset + slice.bytes <= bytes;
+        matches!(self.outputs, Outputs::Inline(_))
+            && self.checkpoint().is_none()
+            && self.slices().all(is_inside)
+            && self.slices().map(|slice| slice.bytes).sum::<u64>() == bytes
+    }
+
     /// Returns the checkpoint that the attempt has delivered, if any.
     pub fn checkpoint(&self) -> Option<Digest> {
         self.outcome.checkpoint().or(self.final_checkpoint)
@@ -319,6 +351,13 @@ impl TaskResult {
         let logs = self.stdout.iter().chain(&self.stderr).map(|log| &log.kept);
         let value = if let Some(TaskValue::Stored(slice, _)) = &self.value { Some(slice) } else { None };
         logs.chain(self.outputs.slices()).chain(value).filter(|slice| slice.bytes > 0)
+    }
+
+    /// Like [`TaskResult::slices`], to change them.
+    pub fn slices_mut(&mut self) -> impl Iterator<Item = &mut Slice> {
+        let logs = self.stdout.iter_mut().chain(&mut self.stderr).map(|log| &mut log.kept);
+        let value = if let Some(TaskValue::Stored(slice, _)) = &mut self.value { Some(slice) } else { None };
+        logs.chain(self.outputs.slices_mut()).chain(value).filter(|slice| slice.bytes > 0)
     }
 
     /// Returns the program's exit code, or `None` if it did not exit, as when a Python function returns.

@@ -329,6 +329,10 @@ impl TaskAdapter for Python {
         TaskNeeds { inputs: PlanBody::of(plan).inputs, ..TaskNeeds::default() }
     }
 
+    fn place(&self, result: &[u8], place: forge_event::Place) -> Vec<u8> {
+        Command.place(result, place)
+    }
+
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
         Command.outcomes(result)
     }

@@ -5,7 +5,7 @@ use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault, Task
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs, JobId, ProgramId, ShardIndex};
+use forge_event::{Digest, DurationMs, JobId, Place, ProgramId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// A kind whose results are kept as a table, with a row for each task.
@@ -63,6 +63,9 @@ pub trait TaskAdapter: Adapter {
     fn parameters(&self, _plan: &[u8]) -> Vec<Parameter> {
         Vec::new()
     }
+
+    /// Returns a valid result as its rows keep it, once its attachment has a `place`.
+    fn place(&self, result: &[u8], place: Place) -> Vec<u8>;
 
     /// Splits a result that has passed [`Adapter::check_result`] into the outcomes of the tasks that the attempt
     /// started, in order. There is at least one.

@@ -18,7 +18,7 @@ use forge_event::{
 };
 
 /// Appends results to their agent's chain, to be accepted or rejected later in this batch.
-pub fn received(world: &mut World, e: &ResultReceived) {
+pub fn received(world: &mut World, e: &ResultReceived, adapters: &dyn Adapters) {
     // Allow the lease's whole grace period for the signature, in case the agent disconnects between delivering and
     // signing.
     let first_lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
@@ -26,7 +26,9 @@ pub fn received(world: &mut World, e: &ResultReceived) {
     let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
     let deadline = world.cluster.deadline(world.at.after(wait));
     let now = world.now();
-    world.aggregation.chains_mut().append(e, deadline, now);
+    let submitted = world.jobs.get(e.job).map(|job| &job.submitted);
+    let tasks = submitted.and_then(|job| adapters.adapter(&job.kind, job.adapter_version)?.tasks());
+    world.aggregation.chains_mut().append(e, tasks, deadline, now);
 }
 
 /// Ends the leases of accepted results, and bills for them.

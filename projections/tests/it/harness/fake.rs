@@ -257,6 +257,10 @@ impl TaskAdapter for Fake {
         TaskNeeds { memory_mib, ..TaskNeeds::default() }
     }
 
+    fn place(&self, result: &[u8], _: forge_event::Place) -> Vec<u8> {
+        result.to_vec()
+    }
+
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome> {
         let (verdict, ms) = match **result {
             [verdict, a, b, c, d, ..] => (VERDICTS[usize::from(verdict)], u32::from_le_bytes([a, b, c, d])),

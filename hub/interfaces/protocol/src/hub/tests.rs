@@ -10,7 +10,7 @@ fn lease(shard: ShardIndex) -> LeaseId {
 }
 
 fn delivery(shard: ShardIndex) -> Delivery {
-    Delivery { lease: lease(shard), digest: Digest::of(&[]), bytes: vec![], checks: Checks::default() }
+    Delivery { lease: lease(shard), digest: Digest::of(&[]), bytes: vec![], checks: Checks::default(), place: None }
 }
 
 fn accepted(batch: &Submission, first: u64) -> LeaderReply {

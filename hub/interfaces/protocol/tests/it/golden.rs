@@ -87,6 +87,14 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
         ("result", AgentToHub::Result { digest: Digest::of(b"xyz"), bytes: b"xyz".to_vec() }),
+        (
+            "result_with_attachment",
+            AgentToHub::ResultWithAttachment {
+                digest: Digest::of(b"x"),
+                bytes: b"x".into(),
+                attachment: b"log".into(),
+            },
+        ),
         ("failed", AgentToHub::Failed { code: "bad_payload".into(), detail: "cut short".into() }),
         (
             "checkpoint",

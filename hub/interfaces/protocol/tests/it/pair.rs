@@ -171,8 +171,8 @@ impl Rig {
     }
 
     fn response(&mut self, lease: LeaseId) {
-        if let Some(AttemptOutcome::Result { digest, bytes }) = self.agent.outcome(lease) {
-            self.to_hub.push_back((lease, AgentToHub::Result { digest: *digest, bytes: bytes.clone() }));
+        if let Some(outcome @ AttemptOutcome::Result { .. }) = self.agent.outcome(lease) {
+            self.to_hub.push_back((lease, outcome.to_message()));
         }
     }
 
@@ -212,7 +212,7 @@ impl Rig {
     fn step_hub(&mut self) {
         let Some(hub) = self.hub.as_mut() else { return };
         if let Some((lease, AgentToHub::Result { digest, bytes })) = self.to_hub.pop_front() {
-            assert!(hub.handle_result(Delivery { lease, digest, bytes, checks: Checks::default() }));
+            assert!(hub.handle_result(Delivery { lease, digest, bytes, checks: Checks::default(), place: None }));
         }
         if self.rng.next(4) == 0 {
             for lease in self.leader.assign() {

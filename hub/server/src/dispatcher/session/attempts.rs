@@ -1,11 +1,15 @@
 //! Attempt streams. Each carries one assignment to the agent and its result back.
 
 use super::Session;
+use crate::dispatcher::attachment::Attachment;
+use crate::dispatcher::packs::PackError;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
-use forge_event::{Digest, FailureCode, LeaseId};
+use forge_adapters::command::TaskResult;
+use forge_event::{Digest, FailureCode, LeaseId, LostReason};
 use forge_network::{Connection, StreamSender};
 use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
 use futures::future::FutureExt;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The send half of a running attempt's stream.
@@ -100,16 +104,29 @@ impl<C: Connection> Session<'_, C> {
                 }
             }
             StreamResult::Received { lease, bytes } => self.handle_response(lease, &bytes),
-            StreamResult::Checked { lease, outcome: Ok((bytes, checks)) } => {
+            StreamResult::Checked { lease, outcome: Ok((bytes, checks)), attachment } => {
                 let digest = Digest::of(&bytes);
-                self.machine.handle_result(Delivery { lease, digest, bytes, checks });
+                self.deliver(Delivery { lease, digest, bytes, checks, place: None }, attachment);
             }
             // Keep this fault's own text, which says how much memory the check needed, instead of a standard message.
             // The client needs it if the failure recurs and ends the job.
-            StreamResult::Checked { lease, outcome: Err(fault) } if fault.code == FailureCode::HubMemoryExceeded => {
+            StreamResult::Checked { lease, outcome: Err(fault), .. }
+                if fault.code == FailureCode::HubMemoryExceeded =>
+            {
                 self.machine.handle_failed(lease, fault.code, fault.detail);
             }
-            StreamResult::Checked { lease, outcome: Err(fault) } => self.fail(lease, fault.code),
+            StreamResult::Checked { lease, outcome: Err(fault), .. } => self.fail(lease, fault.code),
+            StreamResult::Packed { delivery, place: Ok(place) } => {
+                self.machine.handle_result(Delivery { place: Some(place), ..delivery });
+            }
+            StreamResult::Packed { delivery, place: Err(PackError::JobEnded) } => {
+                self.fail(delivery.lease, FailureCode::JobEnded);
+            }
+            // The agent keeps its leases and results, and brings them to another node.
+            StreamResult::Packed { place: Err(PackError::Unavailable), .. } => {
+                crate::dispatcher::listener::close(&self.connection, CloseCode::Unavailable);
+                self.disconnected(LostReason::Disconnected);
+            }
             StreamResult::CheckpointDone => self.checkpoint_pending = false,
             StreamResult::Broken { lease } => self.fail(lease, FailureCode::StreamBroken),
             StreamResult::NothingToDo => {}
@@ -119,7 +136,10 @@ impl<C: Connection> Session<'_, C> {
     /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
         match decode_response(bytes) {
-            Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes),
+            Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes, None),
+            Ok(Some(AgentToHub::ResultWithAttachment { digest, bytes, attachment })) => {
+                self.handle_result(lease, digest, bytes, Some(Attachment::new(attachment)));
+            }
             Ok(Some(AgentToHub::Failed { code, detail })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
                 tracing::debug!(agent = %self.agent, %lease, %code, log, "agent reported a failed shard");
@@ -134,9 +154,9 @@ impl<C: Connection> Session<'_, C> {
 
     /// Validates a result and passes it to the state machine. Checks that have to read blobs run in the background
     /// first.
-    fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>) {
+    fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>, attachment: Option<Attachment>) {
         let intact = streams::check_size_and_digest(&digest, &bytes);
-        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes).ok_or(FailureCode::NotDispatchable));
+        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes, attachment.as_ref()));
         let checks = match checks {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
@@ -144,16 +164,35 @@ impl<C: Connection> Session<'_, C> {
 
         // The checks are final if one has failed (a bit is set), or if the blobs can be checked at once. `None` means
         // that any blobs still have to be read.
-        let final_checks =
-            if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
+        let final_checks = if checks.bits == 0 {
+            self.jobs.check_task_blobs(self.hub, lease, &bytes, attachment.as_ref())
+        } else {
+            Some(checks)
+        };
         let checks = final_checks.unwrap_or(checks);
         if final_checks.is_none()
-            && let Some(blob_checks) = self.jobs.blob_checks(self.hub, lease)
+            && let Some(blob_checks) = self.jobs.blob_checks(self.hub, lease, attachment.clone())
         {
             let checking = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
-            self.push(checking.map(move |outcome| StreamResult::Checked { lease, outcome }));
+            self.push(checking.map(move |outcome| StreamResult::Checked { lease, outcome, attachment }));
         } else {
-            self.machine.handle_result(Delivery { lease, digest, bytes, checks });
+            self.deliver(Delivery { lease, digest, bytes, checks, place: None }, attachment);
+        }
+    }
+
+    /// Passes a checked result to the state machine. If it is valid, its attachment is stored first.
+    fn deliver(&mut self, delivery: Delivery, attachment: Option<Attachment>) {
+        match attachment {
+            Some(attachment) if delivery.checks.bits == 0 && self.machine.holds(delivery.lease) => {
+                let duration_ms = TaskResult::decode(&delivery.bytes).map_or(0, |result| result.duration_ms);
+                let duration = Duration::from_millis(duration_ms);
+                let place = self.dispatcher.packer.add(self.hub, delivery.lease.job, attachment.contents, duration);
+                self.has_packed = true;
+                self.push(place.map(|place| StreamResult::Packed { delivery, place }));
+            }
+            _ => {
+                self.machine.handle_result(delivery);
+            }
         }
     }
 

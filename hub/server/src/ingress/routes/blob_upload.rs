@@ -166,6 +166,7 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
         is_reused: false,
         is_implicit: is_implicit || request.is_private,
         is_private: request.is_private,
+        is_pack: false,
     }
 }
 

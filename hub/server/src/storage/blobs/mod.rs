@@ -194,6 +194,26 @@ impl BlobStore {
         fetched
     }
 
+    /// Writes a small blob to the local directory, and returns its digest. It lasts only if it is then recorded.
+    ///
+    /// # Errors
+    /// [`BlobError::Io`] or [`BlobError::NoStorage`].
+    pub async fn write(&self, contents: Vec<u8>) -> Result<Digest, BlobError> {
+        let dir = self.dir()?.clone();
+        let written = transfer::blocking(move || {
+            let mut blob = dir.create()?;
+            blob.append(&contents)?;
+            blob.finish()
+        });
+        match written.await {
+            Ok((digest, _)) => Ok(digest),
+            Err(error) => {
+                self.dir()?.report_new_blob_failure(&error);
+                Err(error.into())
+            }
+        }
+    }
+
     /// Replicates a local blob to the object store or a quorum of voters, then records it in the log.
     ///
     /// # Errors

@@ -1,21 +1,23 @@
-//! Uploads the logs, files and values of finished tasks, and adds their slices to the results. Everything here blocks.
+//! Delivers the logs, files and values of finished tasks, and adds their slices to the results. Everything here blocks.
+//!
+//! Small ones become the result's attachment, and the others are uploaded first.
 
-use super::piece::{Piece, Source, concatenate};
+mod piece;
+#[cfg(test)]
+mod tests;
+
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
 use crate::blobs::{ShardBlobs, Upload, is_refusal};
 use forge_adapters::command::{
-    self, CallSums, EntryKind, Outcome, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
+    self, CallSums, EntryKind, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
 };
 use forge_contract::adapter::Fault;
-use forge_event::{Digest, FailureCode, LeaseId};
-use forge_kernels::host::Stop;
+use forge_event::{Digest, FailureCode};
+use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
+use piece::{Piece, Source, concatenate};
 use std::collections::BTreeSet;
-
 use std::sync::Arc;
-use tokio::time::Instant;
 
-/// A task whose logs and files exceed this does not share a pack. It bounds the memory that a waiting result takes.
-pub(super) const SHARED_BYTES_MAX: u64 = 256 << 10;
 /// An output file or a value of at least this size is a blob of its own.
 const LARGE_BYTES_MIN: u64 = 1 << 20;
 /// Replaces `LARGE_BYTES_MIN` for a task with more than [`FEW_FILES_MAX`] files, which would otherwise need too many
@@ -23,11 +25,9 @@ const LARGE_BYTES_MIN: u64 = 1 << 20;
 const LARGE_AMONG_MANY_BYTES_MIN: u64 = PACK_BYTES_MAX / 2;
 const FEW_FILES_MAX: usize = 1000;
 
-/// A task whose program has ended, with what it has left to upload.
+/// A task whose program has ended, with what it has left to deliver.
 #[derive(Debug)]
 pub(crate) struct Finished {
-    lease: LeaseId,
-    started: Instant,
     result: TaskResult,
     logs: Logs,
     outputs: Vec<OutputFile>,
@@ -37,24 +37,13 @@ pub(crate) struct Finished {
     blobs: ShardBlobs,
 }
 
-/// A task's part of a pack.
-#[derive(Debug)]
-pub(crate) struct Member {
-    pub lease: LeaseId,
-    pub(super) started: Instant,
-    pub(super) bytes: Vec<u8>,
-    /// The task's result, whose slices are still relative to `bytes`.
-    result: TaskResult,
-    blobs: ShardBlobs,
-}
-
 impl Finished {
     /// Collects what an attempt has to upload after its executor has returned `result`. Returns `None` if there is
     /// nothing.
     ///
     /// # Errors
     /// If the executor left something to upload although its shard is not a task.
-    pub fn of(attempt: &Attempt, result: &[u8], started: Instant) -> Result<Option<Finished>, Fault> {
+    pub fn of(attempt: &Attempt, result: &[u8]) -> Result<Option<Finished>, Fault> {
         let Some(logs) = attempt.logs().cloned() else { return Ok(None) };
         let (outputs, value) =
             if attempt.is_revoked() { Default::default() } else { (attempt.take_outputs(), attempt.take_value()) };
@@ -66,32 +55,40 @@ impl Finished {
             task.ok_or_else(|| Fault::new(FailureCode::NotATask, "only a task can have logs and files"))?;
         blobs.close();
         let is_verified = attempt.is_verified();
-        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, value, is_verified, blobs }))
+        Ok(Some(Finished { result, logs, outputs, value, is_verified, blobs }))
     }
 
-    /// Returns whether the task is small enough to share a pack.
-    pub fn is_small(&self) -> bool {
+    /// Returns whether everything fits into an attachment.
+    ///
+    /// What a task has printed before it was stopped is uploaded instead, because the hub wants that even if it no longer
+    /// takes the result.
+    pub fn is_attachable(&self) -> bool {
         self.outputs.len() <= Outputs::INLINE_MAX
-            && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= SHARED_BYTES_MAX
+            && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= ATTACHMENT_BYTES_MAX as u64
+            && !crate::session::salvage::is_worthwhile(&self.result)
     }
 
-    /// Reads the logs and files of a [small](Finished::is_small) task into memory.
+    /// Returns the encoded result and the attachment of an [attachable](Finished::is_attachable) task.
     ///
     /// # Errors
     /// `scratch_unreadable`.
-    pub fn into_member(mut self) -> Result<Member, Fault> {
+    pub fn attach(mut self) -> Result<(Vec<u8>, Vec<u8>), Fault> {
         let mut pieces = self.pieces();
-        let bytes = concatenate(pieces.iter_mut()).collect::<Result<Vec<_>, _>>()?.concat();
+        let attachment = concatenate(pieces.iter_mut()).collect::<Result<Vec<_>, _>>()?.concat();
+        let digest = Digest::of(&attachment);
+        for piece in &mut pieces {
+            piece.place_in(digest);
+        }
         let places = pieces.into_iter().map(|piece| (piece.digest, piece.slice)).collect();
         self.result.outputs = Outputs::Inline(self.fill_in(places));
-        Ok(Member { lease: self.lease, started: self.started, bytes, result: self.result, blobs: self.blobs })
+        Ok((self.result.encode(), attachment))
     }
 
     /// Uploads each large file, packs of everything else, and a tree that is too large for the result. Returns the encoded result.
     ///
     /// # Errors
     /// If a file cannot be read, or the task has been cancelled.
-    pub fn upload_alone(mut self) -> Result<Vec<u8>, Fault> {
+    pub fn upload(mut self) -> Result<Vec<u8>, Fault> {
         let refusal = match self.upload_all() {
             Err(fault) if is_refusal(&fault) => fault,
             uploaded => return uploaded,
@@ -99,7 +96,7 @@ impl Finished {
         // The hub has refused the outputs, but the logs alone may still fit.
         self.outputs = Vec::new();
         self.value = None;
-        self.result = not_stored(self.result, refusal);
+        self.result = self.result.not_stored(refusal.detail);
         match self.upload_all() {
             // Even the logs were refused, so report the result without them.
             Err(fault) if is_refusal(&fault) => Ok(self.result.encode()),
@@ -107,7 +104,7 @@ impl Finished {
         }
     }
 
-    /// Makes one attempt at [`Finished::upload_alone`], and fails if the hub refuses any blob.
+    /// Makes one attempt at [`Finished::upload`], and fails if the hub refuses any blob.
     fn upload_all(&mut self) -> Result<Vec<u8>, Fault> {
         let large_bytes = if self.outputs.len() > FEW_FILES_MAX { LARGE_AMONG_MANY_BYTES_MIN } else { LARGE_BYTES_MIN };
         let mut pieces = self.pieces();
@@ -163,7 +160,7 @@ impl Finished {
         }
         let has_products = pieces.iter().any(|piece| matches!(piece.source, Source::Contents(_)));
         for piece in pieces {
-            move_slice(&mut piece.slice, digest, 0);
+            piece.place_in(digest);
         }
         self.blobs.deliver(&digest, &upload)?;
         if has_products {
@@ -216,71 +213,6 @@ impl Finished {
     }
 }
 
-/// Uploads a pack. Returns the encoded result of each member, or why it has none.
-pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, Stop>)> {
-    members.sort_unstable_by_key(|member| member.lease);
-    let (cancelled, members): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.blobs.is_cancelled());
-    let bytes = members.iter().map(|member| member.bytes.as_slice()).collect::<Vec<_>>().concat();
-    let digest = Digest::of(&bytes);
-    let pack = Upload::Memory(bytes.into());
-    // Any member's lease can authorise the upload. Try each, so that one cancelled task does not fail the others.
-    let mut attempts = members.iter().map(|member| member.blobs.deliver(&digest, &pack));
-    let stored = attempts.find(|stored| !matches!(stored, Err(Fault { code: FailureCode::Cancelled, .. })));
-    if let Some(Ok(())) = stored
-        && let Some(member) = members.iter().find(|member| member.result.outputs.count() > 0)
-    {
-        member.blobs.keep_output(digest, &pack);
-    }
-    let is_shared = members.len() > 1;
-    let mut offset = 0;
-    let results = members.into_iter().map(|mut member| match stored.clone() {
-        Some(Ok(())) => {
-            place(&mut member.result, digest, offset);
-            offset += member.bytes.len() as u64;
-            (member.lease, Ok(member.result.encode()))
-        }
-        // Retry each member alone, so that no task fails because another task's files are too large.
-        Some(Err(fault)) if is_refusal(&fault) && is_shared => upload(vec![member]).remove(0),
-        Some(Err(fault)) if is_refusal(&fault) => (member.lease, Ok(not_stored(member.result, fault).encode())),
-        Some(Err(fault)) => (member.lease, Err(fault.into())),
-        None => (member.lease, Err(Stop::Cancelled)),
-    });
-    results.chain(cancelled.into_iter().map(|member| (member.lease, Err(Stop::Cancelled)))).collect()
-}
-
-/// Moves the slices of a member to their final place in its pack.
-fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
-    for log in result.stdout.iter_mut().chain(&mut result.stderr) {
-        move_slice(&mut log.kept, digest, offset);
-    }
-    if let Outputs::Inline(entries) = &mut result.outputs {
-        for entry in entries {
-            if let EntryKind::File { stored, .. } = &mut entry.kind {
-                move_slice(stored, digest, offset);
-            }
-        }
-    }
-    if let Some(TaskValue::Stored(slice, _)) = &mut result.value {
-        move_slice(slice, digest, offset);
-    }
-}
-
-/// Points a slice into the blob `digest`, and shifts it by `offset`. An empty slice refers to no blob.
-fn move_slice(slice: &mut Slice, digest: Digest, offset: u64) {
-    *slice =
-        if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };
-}
-
 fn streams(logs: &Logs) -> [&Log; 2] {
     [logs.of(Stream::Stdout), logs.of(Stream::Stderr)]
-}
-
-/// Returns the result of a task whose files the hub has refused. An interrupted task keeps its outcome, and only loses
-/// its logs.
-fn not_stored(result: TaskResult, refusal: Fault) -> TaskResult {
-    let outcome = match &result.outcome {
-        outcome @ (Outcome::Interrupted | Outcome::Checkpointed(_)) => outcome.clone(),
-        _ => Outcome::NotStored(refusal.detail),
-    };
-    TaskResult { stdout: None, stderr: None, ..result.without_products(outcome) }
 }

@@ -40,6 +40,11 @@ impl Piece<'_> {
     pub fn bytes(&self) -> u64 {
         self.slice.bytes
     }
+
+    /// Points the slice into the blob `digest`. An empty slice refers to no blob.
+    pub fn place_in(&mut self, digest: Digest) {
+        self.slice = if self.bytes() == 0 { Slice::default() } else { Slice { digest, ..self.slice } };
+    }
 }
 
 fn unreadable(error: io::Error) -> Fault {

@@ -1,0 +1,96 @@
+//! Paces the results that have attachments, so that they cannot crowd out the session's other messages.
+
+use forge_adapters::command::TaskResult;
+use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase};
+use forge_protocol::AttemptOutcome;
+use forge_protocol::limits::ATTACHMENTS_IN_FLIGHT_BYTES;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The hub is told that a task has ended if its result has not been acknowledged after this long.
+const REPORTED_AGE_MIN: Duration = Duration::from_secs(2);
+
+/// The attachments of one session that the hub has not answered. `S` is the sending half of an attempt's stream.
+pub(super) struct Attachments<S> {
+    unanswered: BTreeMap<LeaseId, Unanswered>,
+    unsent: VecDeque<(LeaseId, S)>,
+    in_flight_bytes: usize,
+    answered_bytes: u64,
+}
+
+struct Unanswered {
+    bytes: usize,
+    since: Instant,
+    is_sent: bool,
+}
+
+impl<S> Attachments<S> {
+    pub fn new() -> Attachments<S> {
+        Attachments { unanswered: BTreeMap::new(), unsent: VecDeque::new(), in_flight_bytes: 0, answered_bytes: 0 }
+    }
+
+    /// Queues a result with an attachment of `bytes`.
+    pub fn push(&mut self, lease: LeaseId, bytes: usize, stream: S) {
+        self.remove(lease);
+        self.unanswered.insert(lease, Unanswered { bytes, since: Instant::now(), is_sent: false });
+        self.unsent.push_back((lease, stream));
+    }
+
+    /// Returns the next result that may be sent now.
+    pub fn pop(&mut self) -> Option<(LeaseId, S)> {
+        if self.in_flight_bytes >= ATTACHMENTS_IN_FLIGHT_BYTES {
+            return None;
+        }
+        let (lease, stream) = self.unsent.pop_front()?;
+        let attachment = self.unanswered.get_mut(&lease).expect("an unsent attachment has no answer");
+        attachment.is_sent = true;
+        self.in_flight_bytes += attachment.bytes;
+        Some((lease, stream))
+    }
+
+    /// Forgets an attempt that the hub has acknowledged or cancelled.
+    pub fn remove(&mut self, lease: LeaseId) {
+        let Some(attachment) = self.unanswered.remove(&lease) else { return };
+        if attachment.is_sent {
+            self.in_flight_bytes -= attachment.bytes;
+            self.answered_bytes += attachment.bytes as u64;
+        } else {
+            self.unsent.retain(|(unsent, _)| *unsent != lease);
+        }
+    }
+
+    /// Returns the status of a task whose `outcome` is slow to arrive. The hub would otherwise bill it as running.
+    pub fn status(&self, lease: LeaseId, outcome: &AttemptOutcome) -> Option<AttemptStatus> {
+        let AttemptOutcome::Result { bytes, .. } = outcome else { return None };
+        if self.unanswered.get(&lease)?.since.elapsed() < REPORTED_AGE_MIN {
+            return None;
+        }
+        let ran = DurationMs(TaskResult::decode(bytes)?.duration_ms);
+        let transferred_bytes = self.answered_bytes;
+        Some(AttemptStatus { lease, phase: Phase::Delivering, ran, batch_size: None, transferred_bytes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_event::JobId;
+
+    #[test]
+    fn each_answer_makes_room_for_another_attachment() {
+        let lease = |shard| LeaseId { job: JobId(1), shard, attempt: 1 };
+        let mut attachments = Attachments::new();
+        for shard in 0..5 {
+            attachments.push(lease(shard), ATTACHMENTS_IN_FLIGHT_BYTES / 2, shard);
+        }
+        let send = |attachments: &mut Attachments<u32>| {
+            Vec::from_iter(std::iter::from_fn(|| attachments.pop()).map(|(_, shard)| shard))
+        };
+        assert_eq!(send(&mut attachments), [0, 1]);
+        attachments.remove(lease(2));
+        assert_eq!(send(&mut attachments), [0; 0], "a cancelled one that was never sent frees nothing");
+        attachments.remove(lease(1));
+        assert_eq!(send(&mut attachments), [3]);
+    }
+}

@@ -1,0 +1,193 @@
+//! Packs: the attachments of many results of one job, stored as one blob.
+//!
+//! A result is submitted only once its pack is on a quorum and in the log, so a row never refers to bytes that may be lost.
+
+mod machine;
+
+use super::lazy_timer::LazyTimer;
+use crate::handle::Hub;
+use crate::storage::blobs::{BlobError, BlobStore, LimitError, Writer};
+use bytes::Bytes;
+use forge_event::{BlobRecorded, Digest, JobId, Place};
+use forge_projections::{CommandError, Rejection};
+use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
+use futures::stream::{FuturesUnordered, StreamExt};
+use machine::Packs;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::Instant;
+
+/// Maximum total size of the attachments that a node holds in memory.
+const WAITING_BYTES_MAX: usize = 256 << 20;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_adapters::command::PACK_BYTES_MAX);
+
+/// Why an attachment has no place.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PackError {
+    JobEnded,
+    /// This node cannot store it, so the agent should send it to another.
+    Unavailable,
+}
+
+/// Packs the attachments that arrive in all of a node's sessions.
+pub(super) struct Packer {
+    packs: Mutex<Packs<Member>>,
+    changed: Notify,
+    /// Has a permit for each byte of [`WAITING_BYTES_MAX`].
+    room: Arc<Semaphore>,
+}
+
+struct Member {
+    contents: Bytes,
+    /// Closed if the session has ended. The agent then sends its result again.
+    reply: oneshot::Sender<Result<Place, PackError>>,
+    _room: OwnedSemaphorePermit,
+}
+
+impl Default for Packer {
+    fn default() -> Packer {
+        Packer { packs: Mutex::default(), changed: Notify::new(), room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)) }
+    }
+}
+
+impl Packer {
+    /// Queues the attachment of a task that ran for `duration`, and returns its future place.
+    ///
+    /// Call [`Packer::flush`] once the other results that have arrived with it are queued too.
+    pub fn add(
+        &self,
+        hub: &Hub,
+        job: JobId,
+        contents: Bytes,
+        duration: Duration,
+    ) -> impl Future<Output = Result<Place, PackError>> + use<> {
+        let (reply, place) = oneshot::channel();
+        let bytes = contents.len();
+        if let Ok(room) = self.room.clone().try_acquire_many_owned(bytes as u32) {
+            let running_count = hub.read(|world| world.jobs.get(job).map_or(0, |job| job.running_count()));
+            let wait = machine::wait_for_others(duration, running_count);
+            self.packs().add(job, Member { contents, reply, _room: room }, bytes, wait, Instant::now());
+        }
+        async { place.await.unwrap_or(Err(PackError::Unavailable)) }
+    }
+
+    /// Has the packs that are due written.
+    pub fn flush(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Writes packs until the future is dropped.
+    pub async fn run(self: Arc<Packer>, hub: Hub, store: BlobStore) {
+        let mut writes = FuturesUnordered::new();
+        let mut timer = LazyTimer::default();
+        loop {
+            while let Some((job, members)) = self.take_ready() {
+                let writer = PackWriter { hub: &hub, store: &store, job };
+                writes.push(async move {
+                    writer.write(members).await;
+                    job
+                });
+            }
+            let due = self.packs().next_due();
+            tokio::select! { biased;
+                Some(job) = writes.next() => self.packs().written(job),
+                () = self.changed.notified() => {}
+                () = timer.wait_until(due), if due.is_some() => {}
+            }
+        }
+    }
+
+    fn take_ready(&self) -> Option<(JobId, Vec<Member>)> {
+        self.packs().take_ready(Instant::now())
+    }
+
+    fn packs(&self) -> MutexGuard<'_, Packs<Member>> {
+        self.packs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Why one try to store a pack has failed.
+enum WriteError {
+    OverQuota,
+    Transient,
+    Final(PackError),
+}
+
+struct PackWriter<'a> {
+    hub: &'a Hub,
+    store: &'a BlobStore,
+    job: JobId,
+}
+
+impl PackWriter<'_> {
+    /// Stores a pack, and tells each member its place. Keeps trying for as long as any of them is waiting.
+    async fn write(&self, members: Vec<Member>) {
+        let mut packs = vec![members];
+        while let Some(mut members) = packs.pop() {
+            members.retain(|member| !member.reply.is_closed());
+            if members.is_empty() {
+                continue;
+            }
+            let contents = Vec::from_iter(members.iter().map(|member| &member.contents[..])).concat();
+            match self.store(contents).await {
+                Ok(pack) => reply(members, |offset| Ok(Place::Packed { pack, offset })),
+                // Try each member alone, so that no task is refused because another's files are too large.
+                Err(WriteError::OverQuota) if members.len() > 1 => {
+                    packs.extend(members.into_iter().rev().map(|member| vec![member]));
+                }
+                Err(WriteError::OverQuota) => reply(members, |_| Ok(Place::Refused)),
+                Err(WriteError::Final(error)) => reply(members, |_| Err(error)),
+                Err(WriteError::Transient) => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    packs.push(members);
+                }
+            }
+        }
+    }
+
+    /// Writes a blob, replicates it and records it as a pack of the job.
+    async fn store(&self, contents: Vec<u8>) -> Result<Digest, WriteError> {
+        let job = self.job;
+        let project = self.hub.read(|world| Some(world.jobs.unfinished(job)?.project()));
+        let project = project.ok_or(WriteError::Final(PackError::JobEnded))?;
+        let bytes = contents.len() as u64;
+        let mut reservation = self.store.reserve(project, Writer::Hub(Some(job)));
+        match reservation.grow_to(bytes) {
+            Ok(()) => {}
+            Err(LimitError::Quota { .. }) => return Err(WriteError::OverQuota),
+            Err(_) => return Err(WriteError::Transient),
+        }
+        let digest = self.store.write(contents).await.map_err(|error| self.classify(error))?;
+        let pack = BlobRecorded { project, digest, bytes, job: Some(job), is_pack: true, ..BlobRecorded::default() };
+        self.store.record(None, pack).await.map_err(|error| self.classify(error))?;
+        Ok(digest)
+    }
+
+    fn classify(&self, error: BlobError) -> WriteError {
+        let others_have_storage =
+            || self.hub.read(|world| world.cluster.members().count() > 1 && world.cluster.storage_fault().is_none());
+        match error {
+            BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { .. })) => WriteError::OverQuota,
+            BlobError::Io(_) | BlobError::NoStorage if others_have_storage() => {
+                WriteError::Final(PackError::Unavailable)
+            }
+            error => {
+                tracing::debug!(job = %self.job, %error, "failed to store a pack; will retry");
+                WriteError::Transient
+            }
+        }
+    }
+}
+
+/// Sends each member the answer for its offset in the pack.
+fn reply(members: Vec<Member>, answer: impl Fn(u64) -> Result<Place, PackError>) {
+    let mut offset = 0;
+    for member in members {
+        // The session may have ended, and then its agent sends the result again.
+        let _ = member.reply.send(answer(offset));
+        offset += member.contents.len() as u64;
+    }
+}
