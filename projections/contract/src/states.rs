@@ -109,6 +109,8 @@ named! {
         AgentShortage = "agent_shortage",
         /// All agents that meet the requirements are busy.
         NoFreeCpu = "no_free_cpu",
+        /// Agents have room, but the hub waits for the many tasks that it has just assigned to start.
+        TasksStarting = "tasks_starting",
         /// The project has reached its quota of running shards.
         ProjectLimit = "project_limit",
         /// The job is running as many tasks or shards as its `max_concurrency` allows.

@@ -17,7 +17,10 @@ impl Explainer<'_> {
         use Reason::*;
         let job = &self.jobs[id.job];
         if Stop::of(job).is_some()
-            || matches!(why.code, BuildingSoftware | AgentShortage | WaitingForMachines | OutlastsAgents | BackingOff)
+            || matches!(
+                why.code,
+                BuildingSoftware | AgentShortage | TasksStarting | WaitingForMachines | OutlastsAgents | BackingOff
+            )
         {
             return;
         }

@@ -16,7 +16,7 @@ use forge_contract::units::size;
 use forge_event::{EventIndex, JobId, Phase, Resources, ShardId};
 
 /// Every reason that [`Explainer::waiting`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 23] = [
+pub const JOB_WAITING_REASONS: [Reason; 24] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
     Reason::Planning,
@@ -33,6 +33,7 @@ pub const JOB_WAITING_REASONS: [Reason; 23] = [
     Reason::BuildingSoftware,
     Reason::AgentShortage,
     Reason::NoFreeCpu,
+    Reason::TasksStarting,
     Reason::ProjectLimit,
     Reason::ConcurrencyLimit,
     Reason::AwaitingTasks,
@@ -139,6 +140,10 @@ impl Explainer<'_> {
             why.headline += &needs(demand, work.history(id.shard).setbacks.is_suspect(), unit);
             return why;
         };
+        if self.scheduler.start_room(job) == 0 {
+            let headline = "The hub is starting many tasks at once, and assigns more as those get under way";
+            return Why::new(Reason::TasksStarting, None, headline);
+        }
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
         // so the log's clock may be stale and the backoff long over.
         if let Some(retry) = retry

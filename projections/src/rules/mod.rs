@@ -63,7 +63,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(39);
+pub const RULES_VERSION: RulesVersion = RulesVersion(40);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -207,6 +207,7 @@ impl World {
         self.clear_notes();
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         self.scheduler.end_shortages(now.elapsed);
+        self.scheduler.expire_starts(now.elapsed);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
                 jobs::funding::refresh(self, project);

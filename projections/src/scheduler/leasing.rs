@@ -121,6 +121,9 @@ impl Scheduler {
             shards: e.shards.clone(),
             set_aside: Runs::default(),
         };
+        if are_tasks {
+            self.starts.add(&grant);
+        }
         self.leases.add(e.agent, grant);
         if e.role.is_work() {
             // A first attempt may have taken the job's last untouched shard, after which all of its grants are watched.
@@ -291,6 +294,7 @@ impl Scheduler {
             // Only prefetched shards queue behind the agent's other leases. A shard with a reservation starts at once.
             released.grant = (grant.assigned_at.elapsed, if is_prefetched { grant.held } else { 1 });
             granted_by(grant.assigned);
+            self.starts.remove(grant, end.shards);
             if grant.shards.is_empty() {
                 released.finished_grant = Some(released.grant);
                 self.speculation.unwatch(grant.job, grant.assigned);

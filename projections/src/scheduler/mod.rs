@@ -2,7 +2,7 @@
 //!
 //! [`shards`] has the state of each shard, and [`history`] what follows from its earlier attempts. [`queue`] orders the
 //! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends
-//! leases, [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`] and [`consent`]
+//! leases, [`terms`] says how long they last, [`starts`] paces them, and [`speculation`] watches for stragglers. [`classes`] and [`consent`]
 //! decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks, [`claims`] how
 //! they say that tasks have ended, and [`track_records`] how well that has held.
 
@@ -23,6 +23,7 @@ mod queue;
 mod shards;
 mod shortages;
 mod speculation;
+mod starts;
 mod streaks;
 mod terms;
 mod timing;
@@ -46,6 +47,7 @@ pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use shortages::Shortage;
+pub use starts::STARTING_TIME_MAX;
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
@@ -119,13 +121,15 @@ pub struct Scheduler {
     #[serde(alias = "provisional")]
     track_records: TrackRecords,
     attempts: Attempts,
+    #[serde(default)]
+    starts: starts::Starts,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
     #[serde(skip)]
     notes: Notes,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, track_records, attempts; search_limit } except notes);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, track_records, attempts, starts; search_limit } except notes);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.

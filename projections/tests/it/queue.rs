@@ -11,6 +11,7 @@ fn retries_that_no_agent_can_run_hold_up_nobody() {
     let mut cluster = Cluster::new();
     let fleet = [(); 2].map(|()| cluster.agent(2100, 2100 * 8));
     let stranded = cluster.job(4200, 8);
+    cluster.hub.start_all_tasks(&fleet);
     fleet.into_iter().for_each(|agent| cluster.leave(agent));
     assert_eq!(cluster.hub.leader.world.scheduler.work(stranded).unwrap().requeued_count(), 4200);
 

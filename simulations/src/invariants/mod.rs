@@ -61,6 +61,7 @@ mod runnable_work_starts;
 pub mod salvages_are_kept;
 pub mod secrets_are_provided;
 mod shortages_hold_work_back;
+mod starts_are_paced;
 mod stopped_tasks_are_charged;
 mod task_checks_stay_in_project;
 mod time_limits_only_rise;
@@ -220,6 +221,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),
         Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
         Box::new(shortages_hold_work_back::ShortagesHoldWorkBack),
+        Box::new(starts_are_paced::StartsArePaced::default()),
         Box::new(rows_have_their_logs::RowsHaveTheirLogs::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),

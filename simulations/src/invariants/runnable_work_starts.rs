@@ -56,12 +56,16 @@ impl Invariant for RunnableWorkStarts {
     }
 }
 
-/// Returns each job's untouched shards and its retries, unless they are paused, capped, backing off or unfunded.
+/// Returns each job's untouched shards and its retries, unless they are paused, capped, paced, backing off or unfunded.
 fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     let mut runnable = Vec::new();
+    let is_window_full = super::starts_are_paced::starting_count(world, |_| true) >= world.scheduler.start_window();
     for (id, work) in world.scheduler.all_work() {
         let job = &world.jobs[id];
         if job.is_held_back() || job.is_starved() || job.concurrency_room() == Some(0) {
+            continue;
+        }
+        if job.has_tasks() && is_window_full {
             continue;
         }
         let retries =

@@ -93,6 +93,7 @@ impl Transfers {
             trusts_system_roots: true,
             timeouts: Timeouts { unreachable: UNREACHABLE_TIMEOUT, ..Timeouts::default() },
             transfer_attempts_min: ATTEMPTS_MIN,
+            spares_connections: true,
             ..Config::default()
         })?);
         cached.truncate(CLIENTS_MAX - 1);

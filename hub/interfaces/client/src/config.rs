@@ -28,6 +28,8 @@ pub struct Config {
     pub timeouts: Timeouts,
     /// A failing transfer makes this many attempts even if they outlast [`Timeouts::unreachable`], for up to two minutes.
     pub transfer_attempts_min: usize,
+    /// Whether the hub has thousands of clients like this one, which should therefore open few connections.
+    pub spares_connections: bool,
     pub observer: Option<Arc<dyn Observer>>,
 }
 

@@ -27,6 +27,9 @@ const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_PAUSE: Duration = Duration::from_secs(600);
 /// A body of up to this size is small. The shared connection carries no more than this at a time.
 pub const SMALL_BYTES_MAX: u64 = 32 << 10;
+/// With [`Config::spares_connections`], the shared connection carries bodies of up to this size, and this many of them.
+const SPARED_BYTES_MAX: u64 = 128 << 10;
+const SPARED_BODIES_MAX: u64 = 16;
 /// Maximum numbers of pooled connections in use. Small bodies have their own, so that they never wait for large ones.
 const SMALL_CONNECTIONS_MAX: usize = 32;
 pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
@@ -44,6 +47,8 @@ pub struct Link {
     pub shared: reqwest::Client,
     pool: reqwest::Client,
     store: OnceLock<Option<reqwest::Client>>,
+    /// The largest body that may use the shared connection, and the room that is left on it.
+    shared_body_bytes_max: u64,
     shared_bytes: Semaphore,
     small: Semaphore,
     pub downloads: Semaphore,
@@ -113,11 +118,14 @@ impl Link {
     /// # Errors
     /// `Error::Config` if the CA certificate is invalid.
     pub fn new(config: &Config) -> Result<Link> {
+        let (shared_body_bytes_max, body_count) =
+            if config.spares_connections { (SPARED_BYTES_MAX, SPARED_BODIES_MAX) } else { (SMALL_BYTES_MAX, 1) };
         Ok(Link {
+            shared_body_bytes_max,
             shared: for_hub(config, builder)?,
             pool: for_hub(config, || builder().http1_only())?,
             store: OnceLock::new(),
-            shared_bytes: Semaphore::new(SMALL_BYTES_MAX as usize),
+            shared_bytes: Semaphore::new((shared_body_bytes_max * body_count) as usize),
             small: Semaphore::new(SMALL_CONNECTIONS_MAX),
             downloads: Semaphore::new(DOWNLOAD_CONNECTIONS_MAX),
             uploads: Semaphore::new(UPLOAD_CONNECTIONS_MAX),
@@ -138,7 +146,9 @@ impl Link {
     ) -> (&'l reqwest::Client, SemaphorePermit<'l>) {
         let is_small = bytes <= SMALL_BYTES_MAX;
         // Small bodies use the shared connection while it has room for their bytes.
-        if is_small && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32) {
+        if bytes <= self.shared_body_bytes_max
+            && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32)
+        {
             return (&self.shared, permit);
         }
         let connections = if is_small { &self.small } else { large_connections };

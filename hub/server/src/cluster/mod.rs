@@ -8,6 +8,7 @@ mod installed;
 pub mod join;
 pub mod maintenance;
 pub mod peers;
+pub(crate) mod rebalance;
 pub(crate) mod removal;
 mod storage_faults;
 pub mod upgrade;

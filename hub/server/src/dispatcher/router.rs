@@ -43,6 +43,8 @@ pub enum SessionEvent {
     Resync,
     /// The set of node addresses changed.
     HubsChanged,
+    /// The agent should connect again, so that it may choose another node.
+    Redial,
 }
 
 /// Session state shared with the dispatcher's background tasks.
@@ -156,6 +158,14 @@ impl Sessions {
     pub fn ask(&self, agent: AgentId, request: HubToAgent) -> BoxFuture<'static, Option<AgentToHub>> {
         let asked = self.lock().entries.get(&agent).map(|entry| (entry.ask)(request));
         Box::pin(async move { asked?.await })
+    }
+
+    /// Has up to `count` agents connect again, of those whose sessions began by the event `joined_by`.
+    pub fn redial(&self, count: usize, joined_by: EventIndex) {
+        let mut table = self.lock();
+        for entry in table.entries.values_mut().filter(|entry| entry.joined <= joined_by).take(count) {
+            entry.notify(SessionEvent::Redial);
+        }
     }
 
     fn notify_all(&self, event: impl Fn() -> SessionEvent) {

@@ -373,6 +373,8 @@ impl<'a, C: Connection> Session<'a, C> {
             }
             Some(SessionEvent::Resync) => self.resync(),
             Some(SessionEvent::HubsChanged) => self.send_hubs(),
+            // The agent's next session replaces this one in the log. If there is none, this one is closed as stale.
+            Some(SessionEvent::Redial) => self.end(CloseCode::Rejoin),
             None => self.end(CloseCode::Superseded),
         }
         // If the router had to drop events for this session, reload the leases from the state.
@@ -425,7 +427,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
-    /// Closes the connection of a session that is already closed in the log.
+    /// Closes the connection, and records nothing in the log.
     fn end(&mut self, code: CloseCode) {
         close_session(self.hub, &self.connection, &self.key, code);
         self.ended = true;

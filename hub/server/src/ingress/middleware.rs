@@ -251,6 +251,7 @@ fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Re
     let limit = match kind {
         RequestKind::Short => &rest.requests,
         RequestKind::LongPoll => return rest.concurrency.acquire_at_node(),
+        RequestKind::Transfer if uri.query().is_some_and(|query| query.contains("sig=")) => &rest.signed_transfers,
         RequestKind::Transfer => &rest.transfers,
     };
     let full = |_| Problem::new(Code::Overloaded, "this node is handling too many requests; try again");

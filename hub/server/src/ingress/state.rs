@@ -90,6 +90,8 @@ pub struct Shared {
     pub shutdown: CancellationToken,
     pub requests: Arc<Semaphore>,
     pub transfers: Arc<Semaphore>,
+    /// Transfers with signed URLs have their own limit, so that a fleet of agents cannot keep people out.
+    pub signed_transfers: Arc<Semaphore>,
     pub exports: Arc<Semaphore>,
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
@@ -130,6 +132,7 @@ impl RestState {
             shutdown,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            signed_transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
             exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
             concurrency: ConcurrencyLimits::new(limits.connections_per_address.min(limits.connections)),

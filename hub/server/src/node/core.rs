@@ -103,6 +103,9 @@ pub fn start(parts: CoreParts) -> Core {
     let peers = Peers::new(hub.clone(), transport, resources.log_dir).with_installed(resources.installed);
     let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agents(move |agent, request| sessions.ask(agent, request));
+    let sessions = dispatcher.sessions().clone();
+    let redial = move |count, joined_by| sessions.redial(count, joined_by);
+    tasks.spawn(run_until(stop.clone(), crate::cluster::rebalance::run(peers.clone(), redial)));
     let planner = Planner::new(hub.clone(), blobs.clone(), budget.clone());
     let planner_runtime = resources.planner_runtime.unwrap_or_else(Handle::current);
     tasks.spawn_on(run_until(stop.clone(), planner.run()), &planner_runtime);

@@ -153,18 +153,30 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
 
 /// Works out what one entry of the queue gets, within the limits of its job and of the batch.
 fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
-    match (startable_count(&d.world, job).min(d.assignable), part) {
+    match (assignable_count(d, job), part) {
         (0, _) => Offer::Nothing,
         (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max, |_| true),
         (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
     }
 }
 
+/// Returns how many leases a job may get now, if there are agents for them.
+fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
+    let scheduler = &d.world.scheduler;
+    let start_room = scheduler.start_room(&d.world.jobs[job]);
+    if start_room == 0
+        && let Some(expiry) = scheduler.next_start_expiry()
+    {
+        d.wake_at(d.world.clocks().date_of(expiry));
+    }
+    startable_count(&d.world, job).min(start_room).min(d.assignable)
+}
+
 /// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.claim(&d.world, agent, first) {
         let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
-        let count_max = count.min(startable_count(&d.world, job)).min(d.assignable);
+        let count_max = count.min(assignable_count(d, job));
         if count_max > 0
             && let offer @ Offer::Leases { .. } = offer_untouched(d, &lane, job, count_max, |id| id == agent)
         {

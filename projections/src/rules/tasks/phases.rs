@@ -90,6 +90,9 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
         };
         world.scheduler.attempts_mut().observe(status.lease, seen);
         world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
+        if seen.phase >= Phase::Building {
+            world.scheduler.end_start(agent, status.lease);
+        }
         if seen.phase == Phase::Building {
             world.scheduler.set_aside(agent, status.lease, now.index);
             world.scheduler.account_for_build(agent, id, &world.jobs[id], held.min(UNOBSERVED_TIME_MAX), at);

@@ -328,6 +328,33 @@ impl Hub {
         leases.sort_unstable();
         leases
     }
+
+    /// Has agents report that their tasks are running, until the hub assigns them no more.
+    pub fn start_all_tasks(&mut self, agents: &[AgentId]) {
+        use forge_event::{AttemptStatus, AttemptsObserved, DurationMs, Phase, limits::LISTED_ATTEMPTS_MAX};
+        let running = |lease| AttemptStatus {
+            lease,
+            phase: Phase::Running,
+            ran: DurationMs(0),
+            batch_size: None,
+            transferred_bytes: 0,
+        };
+        loop {
+            let mut reports = Vec::new();
+            for &agent in agents {
+                let mut leases = self.leases(agent);
+                leases.retain(|lease| self.leader.world.scheduler.attempts().observed(*lease).is_none());
+                let attempts = Vec::from_iter(leases.into_iter().take(LISTED_ATTEMPTS_MAX).map(running));
+                if !attempts.is_empty() {
+                    reports.push(AttemptsObserved { agent, epoch: self.epoch(agent), attempts }.into());
+                }
+            }
+            if reports.is_empty() {
+                return;
+            }
+            self.batch(reports).unwrap();
+        }
+    }
 }
 
 /// Returns the parts of the state that mention a job.

@@ -108,6 +108,8 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
     hub.batch(others.iter().map(|other| hub.joined(*other, NodeId(1), 4096, capabilities.clone())).collect()).unwrap();
     assert_eq!(hub.leader.world.jobs[job].in_flight_count, 0);
     hub.advance(250, |_| ());
+    assert_eq!(hub.leader.world.jobs[job].in_flight_count, 4096, "the others wait for these to start");
+    hub.start_all_tasks(&others);
     assert_eq!(hub.leader.world.jobs[job].in_flight_count, 5 * 4096);
 }
 
