@@ -92,6 +92,7 @@ const DETAILS: &[Column<View>] = &[
     }),
     with_symbol(field!("state", job.state)),
     column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
+    column("inputs sent", |view| join(view.job.progress.fetching, "", |fetching| fetching.to_string())),
     column("result", |view| join(view.result(), "", summary)),
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
@@ -232,7 +233,8 @@ pub fn progress_line(job: &Job) -> String {
         let provisional = join(&job.provisional_failures, "", |failures| {
             format!("; {} ({})", counted(failures.count, "provisional failure"), failures.detail)
         });
-        return format!("{}{provisional}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
+        let fetching = join(job.progress.fetching, "", |fetching| format!("; sent {fetching}"));
+        return format!("{}{provisional}{fetching}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
     }
     if job.progress.total == 0 {
         return format!("not started, elapsed {elapsed}");

@@ -52,6 +52,29 @@ pub struct Progress {
     /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_ms: Option<u64>,
+    /// Absent unless tasks are downloading large inputs from the hub's nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fetching: Option<Fetching>,
+}
+
+/// The downloads of a job's inputs of 8 MiB or more. They take turns when the hub's link is the limit.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Fetching {
+    pub agents: u64,
+    /// The number of `agents` that are waiting for their turn.
+    pub waiting_agents: u64,
+    /// What has been sent to all agents since the downloads began.
+    pub bytes: u64,
+    pub bytes_per_s: u64,
+}
+
+impl std::fmt::Display for Fetching {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        use crate::readable::{binary_bytes, counted, grouped};
+        let agents = counted(self.agents, "agent");
+        write!(f, "{} at {}/s to {agents}", binary_bytes(self.bytes), binary_bytes(self.bytes_per_s))?;
+        if self.waiting_agents > 0 { write!(f, " ({} waiting)", grouped(self.waiting_agents)) } else { Ok(()) }
+    }
 }
 
 /// The number of a job's tasks in each state. They add up to `total`, which is 0 until the job has been planned.

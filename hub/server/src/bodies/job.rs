@@ -226,6 +226,7 @@ fn progress(
         } else {
             remaining_ms(job, running)
         },
+        fetching: None,
     }
 }
 

@@ -1,18 +1,23 @@
 //! The progress that agents report for running shards. It lives in memory only, and nodes copy it from each other.
 
 use super::samples::{SampleSource, Samples};
+use forge_api::job::Fetching;
 use forge_api::running::{AttemptProgress, RunningShards};
-use forge_event::{JobId, LeaseId};
+use forge_event::{JobId, LeaseId, NodeId};
 use forge_projections::World;
 use forge_protocol::TaskSample;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Maximum number of attempts with progress, chosen so that all fit in one peer frame. Further shards count only once
 /// they finish.
 const ATTEMPTS_MAX: usize = 32_768;
+
+/// What a node has said about its downloads is ignored after this long.
+const FETCHING_AGE_MAX: Duration = Duration::from_secs(5);
 
 type Attempts = BTreeMap<LeaseId, AttemptProgress>;
 
@@ -23,8 +28,12 @@ type Attempts = BTreeMap<LeaseId, AttemptProgress>;
 pub struct ProgressTable {
     attempts: Mutex<Attempts>,
     samples: Mutex<Samples>,
+    /// The large downloads that each node serves, and when that was reported.
+    fetching: Mutex<BTreeMap<NodeId, (Instant, FetchingJobs)>>,
     changed: watch::Sender<()>,
 }
+
+type FetchingJobs = BTreeMap<JobId, Fetching>;
 
 impl ProgressTable {
     fn attempts(&self) -> MutexGuard<'_, Attempts> {
@@ -82,6 +91,37 @@ impl ProgressTable {
             *best = progress.max(*best);
         }
         shards
+    }
+
+    /// Replaces what is known about the large downloads that a node serves.
+    pub fn set_fetching(&self, node: NodeId, jobs: FetchingJobs) {
+        let mut nodes = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        nodes.retain(|_, (at, _)| at.elapsed() < FETCHING_AGE_MAX);
+        let has_jobs = !jobs.is_empty();
+        let previous = nodes.insert(node, (Instant::now(), jobs));
+        if has_jobs || previous.is_some_and(|(_, jobs)| !jobs.is_empty()) {
+            self.changed.send_replace(());
+        }
+    }
+
+    /// Returns the large downloads that a node serves.
+    pub fn fetching_from(&self, node: NodeId) -> FetchingJobs {
+        let nodes = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        nodes.get(&node).map(|(_, jobs)| jobs.clone()).unwrap_or_default()
+    }
+
+    /// Returns a job's large downloads from all nodes, if it has any.
+    pub fn fetching(&self, job: JobId) -> Option<Fetching> {
+        let nodes = self.fetching.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = nodes.values().filter(|(at, _)| at.elapsed() < FETCHING_AGE_MAX);
+        let mut total = Fetching::default();
+        for part in recent.filter_map(|(_, jobs)| jobs.get(&job)) {
+            total.agents += part.agents;
+            total.waiting_agents += part.waiting_agents;
+            total.bytes += part.bytes;
+            total.bytes_per_s += part.bytes_per_s;
+        }
+        if total.agents > 0 { Some(total) } else { None }
     }
 
     /// Subscribes to new progress reports, which do not appear in the log.

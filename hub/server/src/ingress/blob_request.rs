@@ -28,6 +28,7 @@ pub struct BlobRequest {
     pub grant: Option<Grant>,
     /// Whether an upload is to be hidden from the caller's colleagues.
     pub is_private: bool,
+    pub caller: Option<Caller>,
 }
 
 impl FromRequestParts<RestState> for BlobRequest {
@@ -40,6 +41,7 @@ impl FromRequestParts<RestState> for BlobRequest {
         let query = parts.uri.query().unwrap_or_default().to_string();
         let method = parts.method.clone();
         let headers = parts.headers.clone();
+        let caller = parts.extensions.get::<Caller>().cloned();
         let by_key = |key| Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
         if !query.contains("sig=") {
             let request = ApiRequest::from_request_parts(parts, rest).await?;
@@ -47,7 +49,7 @@ impl FromRequestParts<RestState> for BlobRequest {
             let project = request.project()?;
             let origin = by_key(request.key);
             let is_private = request.parse_parameter("private", str::parse::<bool>)?.unwrap_or(false);
-            return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None, is_private });
+            return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None, is_private, caller });
         }
         if query.contains("private=") {
             return Err(Problem::bad_parameter("private", "a private upload needs an API key, not a signed URL").into());
@@ -85,11 +87,12 @@ impl FromRequestParts<RestState> for BlobRequest {
             origin,
             grant: Some(grant),
             is_private: false,
+            caller,
         };
         if request.lease_has_ended() {
             return Err(Problem::new(Code::BadSignature, LEASE_ENDED).into());
         }
-        if let Some(caller) = parts.extensions.get::<Caller>() {
+        if let Some(caller) = &request.caller {
             caller.set_signed_url();
         }
         Ok(request)

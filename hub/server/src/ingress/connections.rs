@@ -17,7 +17,7 @@ use std::future::{Ready, ready};
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -67,6 +67,8 @@ pub struct Connection {
     /// Whether the connection is over the limit, in which case its requests get a 503.
     pub is_surplus: bool,
     is_authenticated: AtomicBool,
+    /// The wanted `TCP_NOTSENT_LOWAT`, or 0 for the system's.
+    unsent_bytes_max: AtomicU32,
     close: CancellationToken,
     activity: Mutex<Activity>,
     all: Connections,
@@ -91,6 +93,11 @@ impl Connection {
     /// Call this when a request on the connection presents a valid API key or signed URL.
     pub fn set_authenticated(&self) {
         self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// Limits what the kernel buffers beyond the bytes that are in flight, which would otherwise be megabytes.
+    pub fn limit_unsent(&self, bytes: u32) {
+        self.unsent_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns how long the server has been waiting for the client, or `None` if the server is busy or the connection
@@ -264,6 +271,7 @@ impl Connections {
             address,
             is_surplus,
             is_authenticated: AtomicBool::new(false),
+            unsent_bytes_max: AtomicU32::new(0),
             close: CancellationToken::new(),
             activity: Mutex::new(Activity {
                 busy_count: 0,
@@ -368,7 +376,7 @@ impl<S> Accept<TcpStream, S> for Connections {
         ready(registered.map(|connection| {
             let service = Extension(connection.clone()).layer(service);
             let closed = Box::pin(connection.close.clone().cancelled_owned());
-            (Stream { tcp, ahead: ReadAhead::default(), closed, connection }, service)
+            (Stream { tcp, ahead: ReadAhead::default(), closed, connection, unsent_bytes_max: 0 }, service)
         }))
     }
 }
@@ -378,6 +386,8 @@ pub struct Stream {
     tcp: TcpStream,
     ahead: ReadAhead,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// The last [`Connection::limit_unsent`] that has been applied.
+    unsent_bytes_max: u32,
     connection: Arc<Connection>,
 }
 
@@ -387,6 +397,15 @@ impl Stream {
         let mut byte = [0];
         let peeked = self.connection.close.run_until_cancelled(self.tcp.peek(&mut byte)).await;
         peeked.ok_or(io::ErrorKind::TimedOut)?.map(|_| byte[0])
+    }
+
+    fn apply_unsent_limit(&mut self) {
+        let wanted = self.connection.unsent_bytes_max.load(Ordering::Relaxed);
+        if std::mem::replace(&mut self.unsent_bytes_max, wanted) != wanted {
+            // Without the option, downloads merely take turns less exactly.
+            #[cfg(target_os = "linux")]
+            let _ = socket2::SockRef::from(&self.tcp).set_tcp_notsent_lowat(wanted);
+        }
     }
 
     /// Passes `polled` on, or fails with a timeout once the connection has been told to close.
@@ -422,6 +441,7 @@ impl AsyncRead for Stream {
 
 impl AsyncWrite for Stream {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.apply_unsent_limit();
         let polled = Pin::new(&mut self.tcp).poll_write(context, bytes);
         self.unless_closed(context, polled)
     }
@@ -431,6 +451,7 @@ impl AsyncWrite for Stream {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.apply_unsent_limit();
         let polled = Pin::new(&mut self.tcp).poll_write_vectored(context, parts);
         self.unless_closed(context, polled)
     }

@@ -108,6 +108,13 @@ struct CallerState {
 }
 
 impl Caller {
+    /// See [`Connection::limit_unsent`].
+    pub fn limit_unsent(&self, bytes: u32) {
+        if let Some(connection) = &self.0.lock().unwrap_or_else(PoisonError::into_inner).connection {
+            connection.limit_unsent(bytes);
+        }
+    }
+
     /// Changes the caller's details. An authenticated caller also authenticates its connection.
     fn set(&self, change: impl FnOnce(&mut CallerState)) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -13,6 +13,7 @@ mod concurrency;
 mod connections;
 mod description;
 mod download;
+mod download_turns;
 mod event_stream;
 mod json_body;
 mod limits;

@@ -39,7 +39,12 @@ impl FoundJob<'_> {
     /// Like [`FoundJob::status`], for one of many jobs of the same state.
     pub(super) fn status_with(self, supplies: &mut Supplies) -> Job {
         let now = if self.is_past { self.world.at } else { self.hub.clock().now() };
-        bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now, supplies)
+        let mut job =
+            bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now, supplies);
+        if !self.is_past && self.record.ended.is_none() {
+            job.progress.fetching = self.hub.progress().fetching(self.id);
+        }
+        job
     }
 
     /// Like [`FoundJob::status`], but with the job's metadata, inputs and request.

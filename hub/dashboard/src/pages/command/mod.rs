@@ -86,6 +86,7 @@ impl<'j> Command<'j> {
             .add_if(cancelled > 0, "Cancelled", count_link("cancelled", "f-rest", cancelled))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
             .add_if_some("ETA", remaining_ms.map(about));
+        let stats = stats.add_if_some("Inputs sent", self.job.progress.fetching.map(|fetching| fetching.to_string()));
         let mut segments = Vec::new();
         let mut end = 0.0;
         for (name, class, count) in

@@ -52,7 +52,7 @@ pub enum PeerResponse {
     Transfer(Result<(), TransferError>),
     /// `None` if the node is not the leader.
     Members(Option<Vec<MemberStatus>>),
-    Progress(Vec<(LeaseId, AttemptProgress)>),
+    Progress(Vec<(LeaseId, AttemptProgress)>, std::collections::BTreeMap<forge_event::JobId, forge_api::job::Fetching>),
     Announce(Verdict),
     Shutdown,
     /// `None` if the agent is not connected or did not answer.
@@ -206,7 +206,10 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
         Ok(PeerRequest::NodeInfo) => PeerResponse::NodeInfo(peers.node_info()),
         Ok(PeerRequest::Transfer { to }) => PeerResponse::Transfer(peers.transfer_as_leader(to).await),
         Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
-        Ok(PeerRequest::Progress) => PeerResponse::Progress(peers.hub.progress().reports()),
+        Ok(PeerRequest::Progress) => {
+            let progress = peers.hub.progress();
+            PeerResponse::Progress(progress.reports(), progress.fetching_from(peers.hub.node()))
+        }
         Ok(PeerRequest::Samples { after }) => PeerResponse::Samples(peers.hub.progress().samples().page(after)),
         Ok(PeerRequest::Announce(announcement)) => {
             PeerResponse::Announce(peers.check_announcement(from, announcement).await)

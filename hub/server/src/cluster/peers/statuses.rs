@@ -168,7 +168,8 @@ async fn poll_progress(Peers { hub, transport, .. }: &Peers) {
         });
         let requests = others.iter().map(async |node| {
             let response = timeout(RESPONSE_TIMEOUT, request(transport, *node, PeerRequest::Progress)).await;
-            if let Ok(Ok((PeerResponse::Progress(reports), _))) = response {
+            if let Ok(Ok((PeerResponse::Progress(reports, fetching), _))) = response {
+                hub.progress().set_fetching(*node, fetching);
                 hub.progress().merge(reports);
             }
         });

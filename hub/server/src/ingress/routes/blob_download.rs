@@ -1,10 +1,11 @@
 //! Blob downloads, in full or by range.
 
 use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
+use crate::ingress::download_turns::DownloadTurns;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::task_access::{self, Bundle};
-use crate::storage::blobs::BlobStore;
+use crate::storage::blobs::{BlobStore, Operation};
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
@@ -39,7 +40,7 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
     let digest = digest_in(&digest)?;
     let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
         return match task_access::find_bundle(&rest, &request, digest).await? {
-            Some(bundle) => get_bundle(request, bundle).await,
+            Some(bundle) => get_bundle(&rest, request, bundle).await,
             None => missing_blob(&request, digest),
         };
     };
@@ -76,7 +77,7 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
     }
 
     let is_head = request.method == Method::HEAD;
-    let body = body_of(request, digest, range, bytes).await?;
+    let body = body_of(&rest, request, digest, range, bytes).await?;
     let mut response = response::file(body, range, bytes);
     let headers = response.headers_mut();
     response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(name.as_deref()));
@@ -92,24 +93,30 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
 }
 
 /// Serves a range of a stored blob as if it were a blob of its own.
-async fn get_bundle(request: BlobRequest, bundle: Bundle) -> ApiResult {
+async fn get_bundle(rest: &RestState, request: BlobRequest, bundle: Bundle) -> ApiResult {
     let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bundle.bytes))
     {
         Some(None) => return Ok(response::range_not_satisfiable(bundle.bytes)),
         range => range.flatten(),
     };
-    Ok(response::file(body_of_bundle(request, bundle, range).await?, range, bundle.bytes))
+    let (first, last) = range.unwrap_or((0, bundle.bytes - 1));
+    let blob_bytes = size_of_blob(&request, &bundle)?;
+    let body =
+        body_of(rest, request, bundle.digest, Some((bundle.offset + first, bundle.offset + last)), blob_bytes).await?;
+    Ok(response::file(body, range, bundle.bytes))
 }
 
-async fn body_of_bundle(request: BlobRequest, bundle: Bundle, range: Option<(u64, u64)>) -> Result<Body, ApiError> {
+/// Returns the size of the stored blob that a bundle is part of.
+fn size_of_blob(request: &BlobRequest, bundle: &Bundle) -> Result<u64, ApiError> {
     let blob = request.blob(&bundle.digest)?.ok_or_else(|| Problem::not_found(format!("blob {}", bundle.digest)))?;
-    let (first, last) = range.unwrap_or((0, bundle.bytes - 1));
-    body_of(request, bundle.digest, Some((bundle.offset + first, bundle.offset + last)), blob.bytes).await
+    Ok(blob.bytes)
 }
 
 async fn hashes_of_bundle(request: BlobRequest, bundle: Bundle) -> ApiResult {
     let mut hasher = BlockHasher::starting_at(0);
-    let mut chunks = body_of_bundle(request, bundle, None).await?.into_data_stream();
+    let range = (bundle.offset, bundle.offset + bundle.bytes - 1);
+    let blob_bytes = size_of_blob(&request, &bundle)?;
+    let mut chunks = request.blobs.read(bundle.digest, Some(range), blob_bytes).await.map_err(blob_error)?;
     while let Some(chunk) = chunks.next().await {
         hasher.update(&chunk.map_err(|error| Problem::new(Code::BlobStoreUnavailable, error.to_string()))?);
     }
@@ -130,6 +137,7 @@ fn missing_blob(request: &BlobRequest, digest: Digest) -> ApiResult {
 
 /// Streams a blob of size `bytes`, or an inclusive range of it, for as long as the caller has access.
 async fn body_of(
+    rest: &RestState,
     request: BlobRequest,
     digest: Digest,
     range: Option<(u64, u64)>,
@@ -143,7 +151,15 @@ async fn body_of(
         }
         return Ok(Body::empty());
     }
-    let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
+    let mut chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
+    let is_of_task = request.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task);
+    if is_of_task
+        && DownloadTurns::applies(bytes, range.map_or(bytes, |(first, last)| last + 1 - first))
+        && let Some((agent, lease)) = request.lease()
+        && let Some(assigned) = request.hub.read(|world| world.upload_grant(agent, lease))
+    {
+        chunks = rest.downloads.pace(&request.hub, lease.job, assigned, request.caller.clone(), chunks);
+    }
     let access_lost = || io::Error::from(io::ErrorKind::PermissionDenied);
     Ok(Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(access_lost()) } else { chunk })))
 }
