@@ -78,6 +78,19 @@ def test_pages_are_bounded_and_have_every_value_once(hub: forge_hub.Client) -> N
     assert 7 in [frames[-1].task for frames in found], "a large value ends its page"
 
 
+def test_stored_tally_gives_the_same_summary_and_failures(hub: forge_hub.Client) -> None:
+    failing = list(range(7, 3000, 130))
+    job = submit(hub, int, ["x" if task in failing else "1" for task in range(3000)], batch_size=100)
+    pages(hub, job)
+    # The first request stores the tally, and the others read it.
+    counted, stored = (hub.request("GET", f"/v1/jobs/{job}/tasks/summary") for _ in range(2))
+    assert counted == stored
+    assert [(group["count"], group["tasks"]) for group in stored["failures"]] == [(len(failing), failing[:10])]
+    assert stored["by_assurance"] == {"unchecked": 3000}
+    for query, expected in ("state=failed", failing), ("cause=exception&order=desc&limit=3", failing[:-4:-1]):
+        assert [task["task"] for task in hub.request("GET", f"/v1/jobs/{job}/tasks?{query}")["data"]] == expected
+
+
 def test_failed_batch_keeps_its_other_values_and_exceptions_are_grouped_by_type(hub: forge_hub.Client) -> None:
     job = submit(hub, int, ["1", "2", "x", "4", "5", None, "y"], batch_size=2)
     frames = sorted(frame for frames in pages(hub, job) for frame in frames)

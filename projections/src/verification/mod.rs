@@ -151,6 +151,17 @@ impl Verification {
         of_program.max(self.marks.get(&(project, agent))).copied().max(self.trust.last_verdict(agent))
     }
 
+    /// Returns the last verdict against each agent that may recall results of a project's tasks.
+    pub fn verdicts_in(&self, project: ProjectId) -> alloc::collections::BTreeMap<AgentId, EventIndex> {
+        let of_programs = self.program_marks.of(project).map(|((agent, _), verdict)| (agent, verdict));
+        let mut verdicts = alloc::collections::BTreeMap::new();
+        for (agent, verdict) in of_programs.chain(self.marks.of(project)).chain(self.trust.verdicts()) {
+            let last = verdicts.entry(*agent).or_insert(*verdict);
+            *last = (*verdict).max(*last);
+        }
+        verdicts
+    }
+
     pub(crate) fn mark_results(&mut self, project: ProjectId, agent: AgentId, program: ProgramId, verdict: EventIndex) {
         if self.program_marks.of(project).count() < PROGRAM_MARKS_MAX {
             self.program_marks.insert((project, (agent, program)), verdict);

@@ -142,6 +142,11 @@ impl Trust {
         self.verdicts.get(&id).copied()
     }
 
+    /// Returns the last verdict against each agent that has had one.
+    pub(super) fn verdicts(&self) -> impl Iterator<Item = (&AgentId, &EventIndex)> {
+        self.verdicts.iter()
+    }
+
     pub(crate) fn is_probe(&self, job: JobId, shard: ShardIndex) -> bool {
         self.probes.contains(&(job, shard))
     }

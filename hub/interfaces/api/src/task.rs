@@ -419,7 +419,8 @@ pub struct TaskSummary {
     pub discarded: Option<DiscardedSummary>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.
     pub columns: Vec<TaskColumn>,
-    /// False if the job is so large that the other fields cover only its first tasks. `counts` covers all.
+    /// False if the tasks have too many fields for `columns`, or the node has not counted all of a huge job's tasks yet.
+    /// `counts` always covers all.
     pub complete: bool,
 }
 

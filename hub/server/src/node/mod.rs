@@ -341,6 +341,8 @@ fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, 
     tasks.spawn(run_until(stop.clone(), services.blobs.clone().maintain(metrics.clone())));
     tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
     tasks.spawn(run_until(stop.clone(), services.peers.clone().poll()));
+    let tallies = crate::records::tasks::tally::refresh(hub.clone(), services.blobs.clone(), services.budget.clone());
+    tasks.spawn(run_until(stop.clone(), tallies));
     tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics.clone(), services.activity.clone())));
     tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
     tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));

@@ -323,6 +323,18 @@ impl RetiredJobs {
         self.watched(|| query(&self.reader_with(|_| true)?))
     }
 
+    /// Keeps what has been counted in a job's rows until the job is deleted, so that they need not be read again.
+    ///
+    /// # Errors
+    /// See [`RetiredJobs`].
+    pub fn store_tally(&self, job: JobId, tally: &impl Serialize) -> io::Result<()> {
+        if self.is_damaged() || self.is_short_of_space() {
+            return Ok(());
+        }
+        let _writing = lock(&self.0.writing);
+        self.change(|database| tables::store_tally(database, job.0, tally))
+    }
+
     /// Returns the number of events that the projection includes.
     pub(crate) fn event_count(&self) -> u64 {
         lock(&self.0.queue).position.head.events

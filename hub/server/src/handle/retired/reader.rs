@@ -9,8 +9,8 @@ use super::Member;
 use super::damage::Alarm;
 use super::recent::{Entries, Recent, or_error, overlay};
 use super::tables::{
-    ADDITIONS, ATTEMPTS, BLOBS, BY_END, BY_GROUP, BY_SEQUENCE, JOBS, POSITION, ROWS, SOURCES, blob_key, corrupt,
-    decode, dump, failure, listed_row, position_in,
+    ADDITIONS, ATTEMPTS, BLOBS, BY_END, BY_GROUP, BY_SEQUENCE, JOBS, POSITION, ROWS, SOURCES, TALLIES, blob_key,
+    corrupt, decode, dump, failure, listed_row, position_in,
 };
 use forge_api::group::GroupId;
 use forge_event::{AttemptNumber, Digest, JobId, ProjectId, ShardIndex, Timestamp};
@@ -68,6 +68,13 @@ impl Reader {
             Some(recent) => Ok(recent.as_deref().cloned()),
             None => self.stored_job(id),
         }
+    }
+
+    /// Returns the tally that was last [stored](super::RetiredJobs::store_tally) for a job, if it can be read.
+    pub fn tally<T: serde::de::DeserializeOwned>(&self, job: JobId) -> Option<T> {
+        let table = self.transaction.open_table(TALLIES).ok()?;
+        let bytes = table.get(job.0).ok()??;
+        decode(bytes.value()).ok()
     }
 
     fn stored_job(&self, id: JobId) -> io::Result<Option<RetiredJob>> {

@@ -13,7 +13,7 @@ pub(super) fn of(table: &TaskTable, row: &TaskRow) -> Option<Assurance> {
     Some(match row.outcome {
         RowOutcome::Cancelled => return None,
         RowOutcome::Abandoned(Abandonment::Disputed) => Assurance::Disputed,
-        _ if table.verification.is_marked(table.job.project(), row) => Assurance::Recalled,
+        _ if table.world().verification.is_marked(table.job.project(), row) => Assurance::Recalled,
         _ if row.confirmed_by.is_empty() => Assurance::Unchecked,
         _ => Assurance::Confirmed,
     })

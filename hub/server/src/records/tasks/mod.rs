@@ -15,6 +15,7 @@ pub mod overview;
 pub(super) mod plans;
 mod stored;
 mod table;
+pub mod tally;
 pub mod value_page;
 pub mod workdir;
 

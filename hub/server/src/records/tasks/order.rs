@@ -1,8 +1,10 @@
 //! Filters, sorts and pages a job's tasks.
 //!
-//! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in memory.
+//! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in
+//! memory.
 
 use super::table::{Entry, Rows, TaskTable};
+use super::tally::Tally;
 use crate::bodies;
 use crate::records::paging::PageRequest;
 use forge_adapters::command::{Log, number};
@@ -19,6 +21,8 @@ use std::ops::Range;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Text is sorted by at most this many leading bytes.
 const KEY_BYTES_MAX: usize = 256;
+
+type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, Problem>> + 'a>;
 
 /// The order of a list of tasks: by number, by completion, or by the value in a column.
 pub enum Order {
@@ -201,17 +205,13 @@ impl Listing {
         let PageRequest { after, descending, .. } = self.paging;
         let filled = match &self.order {
             Order::Task => {
-                // Live views ask for the running tasks every second, which must not read all the finished ones.
-                let Range { start, end } = match self.filter.states.as_deref() {
-                    Some([TaskState::Running]) => rows.table.running_range(),
-                    _ => 0..rows.table.count(),
-                };
+                let count = rows.table.count();
                 let tasks = match after {
-                    None => start..end,
-                    Some(task) if descending => start..task.clamp(start, end),
-                    Some(task) => task.saturating_add(1).clamp(start, end)..end,
+                    None => 0..count,
+                    Some(task) if descending => 0..task.min(count),
+                    Some(task) => task.saturating_add(1).min(count)..count,
                 };
-                self.fill(rows, rows.entries(tasks, descending)?, |entry| entry.task.into())?
+                self.fill(rows, self.candidates(rows, tasks, descending)?, |entry| entry.task.into())?
             }
             Order::Finished => {
                 let sequences = match after {
@@ -233,6 +233,28 @@ impl Listing {
         };
         let next_page_token = if filled.has_more { filled.last.map(|key| self.paging.token(key)) } else { None };
         Ok(Page { data: filled.tasks, next_page_token, as_of_index: rows.table.index.0 })
+    }
+
+    /// Returns the tasks of a range that may pass the filter. Running and failed ones are found without reading the others.
+    fn candidates<'a>(&self, rows: Rows<'a>, tasks: Range<u64>, descending: bool) -> Result<Entries<'a>, Problem> {
+        let states = self.filter.states.as_deref();
+        // The known candidates, and the task from which on any other may be one too.
+        let (mut known, unknown_from) = if states == Some(&[TaskState::Running]) {
+            (Vec::from_iter(rows.table.assigned_tasks()), u64::MAX)
+        } else if (states == Some(&[TaskState::Failed]) || self.filter.causes.is_some())
+            && let tally = Tally::of(rows)?
+            && !tally.is_partial
+        {
+            let last = if tally.lists_all_failures() { None } else { tally.failed.last() };
+            let unknown_from = last.map_or(u64::MAX, |last| u64::from(*last) + 1);
+            (Vec::from_iter(tally.failed), unknown_from)
+        } else {
+            (Vec::new(), 0)
+        };
+        known.retain(|task| tasks.contains(&u64::from(*task)));
+        let known = known.into_iter().map(move |task| rows.entry(task));
+        let others = rows.entries(unknown_from.clamp(tasks.start, tasks.end)..tasks.end, descending)?;
+        Ok(if descending { Box::new(others.chain(known.rev())) } else { Box::new(known.chain(others)) })
     }
 
     /// Takes the entries that pass the filter until the page is full or the scan has reached its limit.
@@ -285,13 +307,27 @@ impl Listing {
         };
         // The heap keeps the smallest positions, because it drops its largest whenever it is too full.
         let mut smallest = BinaryHeap::new();
-        for entry in rows.entries(0..count, false)? {
+        // The random order does not depend on the rows, so only those that would enter the page are read.
+        let is_random = matches!(column, Column::Common("random"));
+        let entries: Entries<'_> = if is_random {
+            let tasks = (0..count as ShardIndex).filter(|task| !rows.table.job.submitted.skips(*task));
+            Box::new(tasks.map(|task| Ok(Entry { task, row: None })))
+        } else {
+            self.candidates(rows, 0..count, false)?
+        };
+        for entry in entries {
             let entry = entry?;
-            if self.filter.admits(rows, &entry) {
-                let position = position(&entry)?;
-                if after.as_ref().is_none_or(|after| position > *after) {
-                    smallest.push(position);
-                }
+            if !is_random && !self.filter.admits(rows, &entry) {
+                continue;
+            }
+            let position = position(&entry)?;
+            let is_full = smallest.len() > self.paging.limit;
+            let is_too_late = is_full && smallest.peek().is_some_and(|largest| position > *largest);
+            if is_too_late || after.as_ref().is_some_and(|after| position <= *after) {
+                continue;
+            }
+            if !is_random || self.filter.admits(rows, &rows.entry(entry.task)?) {
+                smallest.push(position);
             }
             if smallest.len() > self.paging.limit + 1 {
                 smallest.pop();

@@ -6,6 +6,7 @@ use super::plans::{TaskPlans, tasks_of};
 use super::{assurance, disputes};
 use crate::bodies;
 use crate::budget::Meter;
+use crate::handle::Hub;
 use crate::handle::retired::Reader;
 use crate::records::blobs::{blob_problem, lost};
 use crate::records::{FoundJob, JobSnapshot, unreadable};
@@ -18,10 +19,9 @@ use forge_api::live::LiveUsage;
 use forge_api::task::{Task, TaskOutput, TaskState};
 use forge_api::tree::{FileEntry, InputTree};
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, ShardIndex};
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
-use forge_projections::verification::Verification;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use serde_json::{Map, Value};
 use std::cell::RefCell;
@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 /// What the state knows about a job's tasks.
@@ -42,12 +42,9 @@ pub struct TaskTable {
     pub is_final: bool,
     /// The job's tasks, or `None` until it has been planned.
     tasks: Option<TaskList>,
-    agents: forge_projections::agents::Agents,
-    pub(super) verification: Verification,
-    /// The latest attempt of each task that is assigned.
-    leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
-    /// The resource usage of the attempts whose programs have started.
-    live: BTreeMap<ShardIndex, LiveUsage>,
+    snapshot: JobSnapshot,
+    /// The latest attempt of each task that is assigned, with the number under which users see it. Read on first use.
+    leases: OnceLock<BTreeMap<ShardIndex, (AgentId, LeaseId, AttemptNumber)>>,
     /// The failures that are waiting for a verdict on their agents.
     pub(super) provisional: Vec<Arc<EndedAttempt>>,
 }
@@ -57,35 +54,40 @@ impl TaskTable {
     ///
     /// # Errors
     /// 404 if its kind has none.
-    pub fn of(job: &JobSnapshot) -> Result<Arc<TaskTable>, Problem> {
-        let FoundJob { id, record: job, world, hub, .. } = job.get();
+    pub fn of(snapshot: &JobSnapshot) -> Result<Arc<TaskTable>, Problem> {
+        let FoundJob { id, record: job, world, .. } = snapshot.get();
         if !job.has_tasks() {
             let detail = format!("job {id} has no tasks, because its kind is `{}`", job.submitted.kind);
             return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{id}/shards")));
         }
-        let grants = world.scheduler.leases().of_job(id);
-        let leases = grants.flat_map(|(agent, grant)| {
-            grant.leases().map(move |lease| {
-                (running_task(world, lease), (agent, grant.number, world.scheduler.attempts().phase(lease)))
-            })
-        });
-        let now = hub.clock().now();
-        let live = world.scheduler.attempts().of_job(id).filter_map(|(lease, _)| {
-            let sample = hub.progress().samples().get(lease, Instant::now());
-            Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
-        });
         Ok(Arc::new(TaskTable {
             id,
             job: job.clone(),
             index: EventIndex(world.head.events),
             is_final: job.ended.is_some(),
             tasks: tasks_of(job),
-            agents: world.agents.clone(),
-            verification: world.verification.clone(),
-            leases: leases.collect(),
-            live: live.collect(),
+            snapshot: snapshot.clone(),
+            leases: OnceLock::new(),
             provisional: world.scheduler.provisional_failures(id).cloned().collect(),
         }))
+    }
+
+    pub(super) fn world(&self) -> &World {
+        self.snapshot.get().world
+    }
+
+    pub(super) fn hub(&self) -> &Hub {
+        self.snapshot.get().hub
+    }
+
+    fn leases(&self) -> &BTreeMap<ShardIndex, (AgentId, LeaseId, AttemptNumber)> {
+        self.leases.get_or_init(|| {
+            let world = self.world();
+            let leases = world.scheduler.leases().of_job(self.id).flat_map(|(agent, grant)| {
+                grant.leases().map(move |lease| (running_task(world, lease), (agent, lease, grant.number)))
+            });
+            leases.collect()
+        })
     }
 
     /// Returns the number of tasks, which is 0 until the job has been planned.
@@ -100,15 +102,12 @@ impl TaskTable {
 
     /// Returns an agent's host name, unless the hub has forgotten the agent.
     pub(super) fn host(&self, agent: AgentId) -> Option<String> {
-        Some(self.agents.get(agent)?.capabilities.host.clone())
+        Some(self.world().agents.get(agent)?.capabilities.host.clone())
     }
 
-    /// Returns a range that includes all tasks that are running.
-    pub fn running_range(&self) -> Range<u64> {
-        match (self.leases.keys().next(), self.leases.keys().next_back()) {
-            (Some(first), Some(last)) => u64::from(*first)..u64::from(*last) + 1,
-            _ => 0..0,
-        }
+    /// Returns the tasks that are assigned, in ascending order.
+    pub fn assigned_tasks(&self) -> impl Iterator<Item = ShardIndex> {
+        self.leases().keys().copied()
     }
 
     /// Returns the parameters that vary between the job's tasks. There are none until it has been planned.
@@ -280,20 +279,29 @@ impl<'a> Rows<'a> {
 
     /// Returns a task's state as the API shows it.
     pub fn state(self, entry: &Entry) -> TaskState {
-        let TaskTable { job, leases, .. } = self.table;
         match &entry.row {
             Some(row) if row.has_succeeded => TaskState::Succeeded,
             Some(TaskRow { outcome: RowOutcome::Cancelled, .. }) => TaskState::Cancelled,
             Some(_) => TaskState::Failed,
-            None if job.ended.is_some() => TaskState::Cancelled,
-            None if leases.contains_key(&entry.task) => TaskState::Running,
+            None if self.table.is_final => TaskState::Cancelled,
+            None if self.table.leases().contains_key(&entry.task) => TaskState::Running,
             None => TaskState::Queued,
         }
     }
 
     /// Returns what a task is using, if its program is under way.
     pub fn live(self, entry: &Entry) -> Option<LiveUsage> {
-        if self.state(entry) == TaskState::Running { self.table.live.get(&entry.task).copied() } else { None }
+        let lease = self.running_lease(entry)?;
+        let hub = self.table.hub();
+        let sample = hub.progress().samples().get(lease, Instant::now());
+        bodies::live_usage(self.table.world(), lease, sample, hub.clock().now())
+    }
+
+    fn running_lease(self, entry: &Entry) -> Option<LeaseId> {
+        if self.state(entry) != TaskState::Running {
+            return None;
+        }
+        self.table.leases().get(&entry.task).map(|(_, lease, _)| *lease)
     }
 
     /// Returns the agent and the number of a task's current or last attempt.
@@ -302,7 +310,7 @@ impl<'a> Rows<'a> {
         if let Some(row) = entry.row.as_ref().filter(|row| row.number > 0) {
             return Ok(Some((row.agent, row.number)));
         }
-        if let Some((agent, number, _)) = self.table.leases.get(&entry.task) {
+        if let Some((agent, _, number)) = self.table.leases().get(&entry.task) {
             return Ok(Some((*agent, *number)));
         }
         let is_visible = |ended: &EndedAttempt| ended.recorded <= self.table.index;
@@ -460,10 +468,7 @@ impl<'a> Rows<'a> {
 
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
-        let phase = match self.table.leases.get(&entry.task) {
-            Some((.., phase)) if state == TaskState::Running => Some(*phase),
-            _ => None,
-        };
+        let phase = self.running_lease(entry).map(|lease| self.table.world().scheduler.attempts().phase(lease));
         let host = agent.and_then(|agent| self.table.host(agent));
         let agent = agent.map(|agent| agent.to_string());
         Ok(Task { state, phase, agent, host: host.filter(|host| !host.is_empty()), attempt, ..task })

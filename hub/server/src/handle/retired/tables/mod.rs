@@ -55,6 +55,9 @@ const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
 /// The jobs whose rows no job uses any more. Those rows are purged a few at a time.
 const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
 
+/// What has been counted in a job's rows so far, in a frame. This is only a cache, which may lag or be missing.
+pub const TALLIES: TableDefinition<u64, &[u8]> = TableDefinition::new("tallies");
+
 pub type BlobKey = ([u8; 32], u64, u64);
 
 /// Returns the key of a blob's record: its digest, its job, and the index of the event that recorded an agent's upload.
@@ -200,6 +203,17 @@ pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, R
     commit(transaction, position)
 }
 
+/// Stores a job's tally, unless the database has none of its rows, and would thus never remove it.
+pub fn store_tally(database: &Database, job: u64, tally: &impl Serialize) -> io::Result<()> {
+    let (transaction, position) = begin(database)?;
+    let mut tables = Tables::open(&transaction)?;
+    if tables.sources.get((job, job)).map_err(failure)?.is_some() {
+        tables.tallies.insert(job, encode(tally).as_slice()).map_err(failure)?;
+    }
+    drop(tables);
+    commit(transaction, position)
+}
+
 /// Removes up to `count_max` rows and blobs that no job has any more, and returns whether there were any.
 pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
     let garbage = database.begin_read().map_err(failure)?.open_table(GARBAGE).map_err(failure)?;
@@ -281,6 +295,7 @@ struct Tables<'t> {
     garbage: Table<'t, u64, ()>,
     blobs: Table<'t, BlobKey, &'static [u8]>,
     blobs_by_job: Table<'t, (u64, [u8; 32], u64), ()>,
+    tallies: Table<'t, u64, &'static [u8]>,
 }
 
 impl<'t> Tables<'t> {
@@ -299,6 +314,7 @@ impl<'t> Tables<'t> {
             garbage: transaction.open_table(GARBAGE).map_err(failure)?,
             blobs: transaction.open_table(BLOBS).map_err(failure)?,
             blobs_by_job: transaction.open_table(BLOBS_BY_JOB).map_err(failure)?,
+            tallies: transaction.open_table(TALLIES).map_err(failure)?,
         })
     }
 
@@ -430,6 +446,7 @@ impl<'t> Tables<'t> {
 
     /// Drops a job's references to rows. Rows that no other job refers to are marked as garbage.
     fn remove_sources(&mut self, job: u64) -> io::Result<()> {
+        self.tallies.remove(job).map_err(failure)?;
         for source in sources_of(&self.sources, job)? {
             self.sources.remove((job, source)).map_err(failure)?;
             self.users.remove((source, job)).map_err(failure)?;
