@@ -13,6 +13,7 @@ use forge_protocol::{
     Token, frame,
 };
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::watch;
@@ -68,12 +69,18 @@ impl Arrivals {
     /// Starts an agent after `delay`, and replaces it whenever it leaves. `seat` is its position in the fleet. Returns
     /// only if the hub turns an agent away for good.
     ///
-    /// Faults begin once all seats are filled and cease after `churn_time`, so that the job's last tasks can finish.
-    pub async fn fill_seat(self: Arc<Self>, seat: usize, delay: Duration, churn_time: Duration, fleet: Fleet) -> Error {
+    /// Faults happen only within the period `churn`, so that the job's last tasks can finish.
+    pub async fn fill_seat(
+        self: Arc<Self>,
+        seat: usize,
+        delay: Duration,
+        churn: Range<Duration>,
+        fleet: Fleet,
+    ) -> Error {
         let started = Instant::now();
         let interval = self.workload.task_time * FAULT_INTERVAL_TASKS;
-        let first = self.workload.task_time + interval.mul_f64(spread(seat));
-        let times = (0u32..).map(|count| first + interval * count).take_while(|time| *time < churn_time);
+        let first = churn.start + interval.mul_f64(spread(seat));
+        let times = (0u32..).map(|count| first + interval * count).take_while(|time| *time < churn.end);
         let kinds = FAULTS.into_iter().cycle().skip(seat % FAULTS.len());
         let mut faults = Vec::from_iter(times.map(|time| started + time).zip(kinds));
         sleep(delay).await;

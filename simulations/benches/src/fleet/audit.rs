@@ -25,6 +25,7 @@ pub struct Audit {
     killed: usize,
     overhead_ms_p50: u64,
     overhead_ms_p99: u64,
+    tasks_per_s: u64,
 }
 
 impl Audit {
@@ -36,6 +37,7 @@ impl Audit {
         let mut has_result = vec![false; workload.task_count];
         let mut held_count = 0;
         let mut overheads_ms = Histogram::<u64>::new(3)?;
+        let mut accepted_times = Vec::new();
         let mut reader = Reader::new(export)?;
         while let Some(archived) = reader.next() {
             let batch = &archived?.batch;
@@ -53,6 +55,7 @@ impl Audit {
                         for task in e.shards.iter() {
                             let had_result = std::mem::replace(&mut has_result[task as usize], true);
                             audit.repeated_without_cause += u64::from(had_result);
+                            accepted_times.push(batch.at);
                             let (_, assigned_at) = assignments[&(task, e.attempt)];
                             let ran_ms = workload.duration(task).as_millis() as u64;
                             overheads_ms.record(batch.at.since(assigned_at).0.saturating_sub(ran_ms))?;
@@ -75,6 +78,11 @@ impl Audit {
         audit.lost = has_result.iter().filter(|has_result| !**has_result).count();
         audit.overhead_ms_p50 = overheads_ms.value_at_quantile(0.5);
         audit.overhead_ms_p99 = overheads_ms.value_at_quantile(0.99);
+        // The first and the last tenth are left out, because the fleet is then filling up and running dry.
+        let steady = &accepted_times[accepted_times.len() / 10..accepted_times.len() * 9 / 10];
+        if let [first, .., last] = steady {
+            audit.tasks_per_s = steady.len() as u64 * 1000 / last.since(*first).0.max(1);
+        }
         Ok(audit)
     }
 

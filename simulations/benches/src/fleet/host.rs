@@ -18,8 +18,6 @@ use tokio::time::{Instant, sleep};
 
 // These values are those of a real agent.
 const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
-/// How long a result is held back after its program has ended.
-const HOLD: Duration = Duration::from_secs(1);
 const INVENTORY_INTERVAL: Duration = Duration::from_secs(10);
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 const ATTEMPTS_MIN: usize = 12;
@@ -34,6 +32,7 @@ pub struct EmulatedHost {
     /// The inputs that a real agent would have in its cache.
     cached: CachedBlobs,
     inventory_at: Cell<Instant>,
+    has_joined: bool,
     /// When the agent's session began, or `None` while it has none.
     pub connected_at: watch::Sender<Option<Instant>>,
 }
@@ -56,6 +55,7 @@ impl EmulatedHost {
             transfers: None,
             cached: CachedBlobs { write_query: String::new(), blobs: Vec::new(), outputs: Vec::new() },
             inventory_at: Cell::new(Instant::now()),
+            has_joined: false,
             connected_at: watch::Sender::new(None),
         }
     }
@@ -67,10 +67,12 @@ impl EmulatedHost {
             let workload = self.workload.clone();
             let input = workload.input(lease.shard);
             self.cached.write_query.clone_from(&access.write_query);
-            self.cached.blobs.retain(|(_, digest)| *digest != input);
-            self.cached.blobs.push((lease.job, input));
+            let cached = input.unwrap_or(program);
+            self.cached.blobs.retain(|(_, digest)| *digest != cached);
+            self.cached.blobs.push((lease.job, cached));
             let connected_at = self.connected_at.subscribe();
-            let transfers = self.transfers.get_or_insert_with(|| Transfers::new(&access, connected_at)).clone();
+            let transfers =
+                self.transfers.get_or_insert_with(|| Transfers::new(&workload, &access, connected_at)).clone();
             let attempt = self.attempts.get_mut(&lease).expect("a queued task has an attempt");
             let started = attempt.started.clone();
             attempt.task = Some(self.tasks.spawn(async move {
@@ -83,6 +85,9 @@ impl EmulatedHost {
                 }
                 sleep(workload.duration(lease.shard)).await;
                 let (pack, result) = workload.products(lease.shard);
+                if !workload.uploads {
+                    return (lease, AttemptOutcome::with_attachment(result.encode(), pack));
+                }
                 transfers.deliver(pack, &access).await;
                 (lease, AttemptOutcome::of(result.encode()))
             }));
@@ -149,7 +154,7 @@ impl Host for EmulatedHost {
 
     fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         let attempt = self.attempts.get(&lease).filter(|attempt| attempt.arrived.elapsed() >= REPORTED_AGE_MIN)?;
-        let run_time = self.workload.duration(lease.shard).saturating_sub(HOLD);
+        let run_time = self.workload.duration(lease.shard);
         let (phase, ran) = match attempt.started.get().and_then(Option::as_ref).map(Instant::elapsed) {
             None => (Phase::Fetching, Duration::ZERO),
             Some(ran) if ran < run_time => (Phase::Running, ran),
@@ -169,7 +174,9 @@ impl Host for EmulatedHost {
 
     fn connected(&mut self, _: &[HubAddress]) {
         self.connected_at.send_replace(Some(Instant::now()));
-        self.workload.has_agent.store(true, Relaxed);
+        if !std::mem::replace(&mut self.has_joined, true) {
+            self.workload.joined_count.fetch_add(1, Relaxed);
+        }
     }
 
     fn hubs_changed(&mut self, _: &[HubAddress]) {}
@@ -185,7 +192,7 @@ struct Transfers {
 }
 
 impl Transfers {
-    fn new(access: &BlobAccess, connected_at: watch::Receiver<Option<Instant>>) -> Arc<Transfers> {
+    fn new(workload: &Workload, access: &BlobAccess, connected_at: watch::Receiver<Option<Instant>>) -> Arc<Transfers> {
         let timeouts = Timeouts { unreachable: UNREACHABLE_TIMEOUT, ..Timeouts::default() };
         let ca_pem = access.ca.clone().map(String::into_bytes);
         let client = Client::new(Config {
@@ -193,15 +200,19 @@ impl Transfers {
             ca_pem,
             timeouts,
             transfer_attempts_min: ATTEMPTS_MIN,
+            spares_connections: !workload.uploads,
             ..Config::default()
         });
         let client = client.expect("the hub sends valid URLs and a valid CA");
         Arc::new(Transfers { client, has_program: OnceCell::new(), connected_at })
     }
 
-    async fn fetch(&self, program: Digest, input: Digest, access: &BlobAccess) -> Result<(), Error> {
+    async fn fetch(&self, program: Digest, input: Option<Digest>, access: &BlobAccess) -> Result<(), Error> {
         self.has_program.get_or_try_init(|| self.download(program, access)).await?;
-        self.download(input, access).await
+        match input {
+            Some(input) => self.download(input, access).await,
+            None => Ok(()),
+        }
     }
 
     /// Downloads a blob. Like a real agent, it keeps retrying only if the hub asks it to, or if the session broke too.
@@ -230,7 +241,7 @@ impl Transfers {
         if Digest::of(&contents) == digest { Ok(()) } else { Err(Error::DigestMismatch(digest)) }
     }
 
-    /// Uploads a pack, and keeps trying for as long as its task has a lease.
+    /// Uploads a task's blob, and keeps trying for as long as its task has a lease.
     async fn deliver(&self, pack: Vec<u8>, access: &BlobAccess) {
         let path = format!("/v1/blobs/{}?{}", Digest::of(&pack), access.write_query);
         let pack = Upload::Memory(pack.into());
