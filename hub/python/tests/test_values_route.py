@@ -80,7 +80,8 @@ def test_pages_are_bounded_and_have_every_value_once(hub: forge_hub.Client) -> N
 
 def test_stored_tally_gives_the_same_summary_and_failures(hub: forge_hub.Client) -> None:
     failing = list(range(7, 3000, 130))
-    job = submit(hub, int, ["x" if task in failing else "1" for task in range(3000)], batch_size=100)
+    items = ["x" if task in failing else "1" for task in range(3000)]
+    job = hub.options(batch_size=100).map_async(int, items).id
     pages(hub, job)
     # The first request stores the tally, and the others read it.
     counted, stored = (hub.request("GET", f"/v1/jobs/{job}/tasks/summary") for _ in range(2))
