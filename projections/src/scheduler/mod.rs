@@ -203,7 +203,7 @@ impl Scheduler {
     }
 
     /// Returns how many items a bounded search may look at, given its usual limit.
-    pub(crate) fn search_limit(&self, usual: usize) -> usize {
+    pub fn search_limit(&self, usual: usize) -> usize {
         self.search_limit.map_or(usual, |limit| usize::from(limit).clamp(1, usual))
     }
 

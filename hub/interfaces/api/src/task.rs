@@ -419,7 +419,7 @@ pub struct TaskSummary {
     pub discarded: Option<DiscardedSummary>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.
     pub columns: Vec<TaskColumn>,
-    /// False if the tasks have too many fields for `columns`, or the node has not counted all of a huge job's tasks yet.
+    /// False if the tasks have too many fields for `columns`, or the node has not been able to read all results yet.
     /// `counts` always covers all.
     pub complete: bool,
 }

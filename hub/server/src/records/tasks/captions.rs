@@ -9,9 +9,9 @@ use crate::handle::retired::Reader;
 use forge_adapters::command::{FIELDS_BYTES_MAX, TaskValue, fields_of};
 use forge_adapters::python::record::HEADER_BYTES;
 use forge_adapters::python::{Source, Spec};
-use forge_event::{Digest, JobId, ShardIndex};
+use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
-use forge_projections::adapter::Blobs;
+use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::patched_spec;
 use serde_json::{Map, Number, Value};
 use std::ops::Range;
@@ -46,7 +46,8 @@ struct Calls {
 impl<'a> Captions<'a> {
     /// Creates a reader that has read nothing yet.
     pub fn new(hub: &'a Hub, reader: &'a Reader, blobs: &'a dyn Blobs) -> Captions<'a> {
-        let buffer = || BufferedBlob { blobs, digest: None, is_readable: false, start: 0, bytes: Vec::new() };
+        let buffer =
+            || BufferedBlob { blobs, digest: None, is_readable: false, has_gaps: false, start: 0, bytes: Vec::new() };
         Captions {
             hub,
             reader,
@@ -57,6 +58,11 @@ impl<'a> Captions<'a> {
             items: buffer(),
             values: buffer(),
         }
+    }
+
+    /// Returns whether a caption was left out that a later query may be able to read.
+    pub fn has_gaps(&self) -> bool {
+        self.index.has_gaps || self.items.has_gaps || self.values.has_gaps
     }
 
     /// Returns the arguments of a call by name. Like all parameters, they are strings.
@@ -135,6 +141,8 @@ struct BufferedBlob<'a> {
     digest: Option<Digest>,
     /// Whether the last read has succeeded. A lost blob must not be searched for once per call.
     is_readable: bool,
+    /// Whether any read has failed although its blob has not been deleted.
+    has_gaps: bool,
     start: u64,
     bytes: Vec<u8>,
 }
@@ -165,7 +173,9 @@ impl BufferedBlob<'_> {
         let is_buffered = self.start <= range.start && range.end <= self.start + self.bytes.len() as u64;
         if self.digest != Some(digest) || (self.is_readable && !is_buffered) {
             self.digest = Some(digest);
-            self.is_readable = self.fill(&digest, range.start).is_some();
+            let filled = self.fill(&digest, range.start);
+            self.is_readable = filled.is_ok();
+            self.has_gaps |= filled.is_err_and(|fault| fault.code != FailureCode::BlobMissing);
         }
         if !self.is_readable {
             return None;
@@ -173,13 +183,15 @@ impl BufferedBlob<'_> {
         self.bytes.get((range.start - self.start) as usize..range.end.checked_sub(self.start)? as usize)
     }
 
-    fn fill(&mut self, digest: &Digest, start: u64) -> Option<()> {
-        let blob_bytes = self.blobs.bytes(digest).ok()?;
-        if blob_bytes > BLOB_BYTES_MAX {
-            return None;
-        }
-        self.bytes.resize(blob_bytes.checked_sub(start)?.min(BUFFER_BYTES) as usize, 0);
+    /// Reads from `start` on. The buffer stays empty if the blob is too large.
+    fn fill(&mut self, digest: &Digest, start: u64) -> Result<(), Fault> {
+        let blob_bytes = self.blobs.bytes(digest)?;
         self.start = start;
-        self.blobs.read(digest, start, &mut self.bytes).ok()
+        self.bytes.clear();
+        if blob_bytes > BLOB_BYTES_MAX || start >= blob_bytes {
+            return Ok(());
+        }
+        self.bytes.resize((blob_bytes - start).min(BUFFER_BYTES) as usize, 0);
+        self.blobs.read(digest, start, &mut self.bytes)
     }
 }

@@ -159,11 +159,13 @@ impl TaskTable {
                 let captions = RefCell::new(Captions::new(&hub, reader, &blobs));
                 let arguments = |job: JobId, task: ShardIndex| captions.borrow_mut().arguments(job, task);
                 let returned = |row: &TaskRow| captions.borrow_mut().fields(row);
+                let has_caption_gaps = || captions.borrow().has_gaps();
                 Ok(query(Rows {
                     table: &table,
                     plans: plans.as_ref(),
                     read_arguments: &arguments,
                     read_fields: &returned,
+                    has_caption_gaps: &has_caption_gaps,
                     reader,
                     blobs: &blobs,
                 }))
@@ -221,6 +223,8 @@ pub struct Rows<'a> {
     plans: Option<&'a TaskPlans<'a>>,
     read_arguments: &'a dyn Fn(JobId, ShardIndex) -> Option<Cells>,
     read_fields: &'a dyn Fn(&TaskRow) -> Option<Cells>,
+    /// See [`Captions::has_gaps`].
+    pub(super) has_caption_gaps: &'a dyn Fn() -> bool,
     pub(super) reader: &'a Reader,
     pub blobs: &'a dyn Blobs,
 }

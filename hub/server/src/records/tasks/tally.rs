@@ -32,7 +32,7 @@ const EXCEPTION_GROUPS_MAX: usize = 64;
 /// The tally lists the first failed tasks, up to this many.
 const FAILED_MAX: usize = 16_384;
 /// A tally is stored once it has this many rows that the stored one lacks.
-const UNSTORED_ROWS_MAX: u64 = 1024;
+const UNSTORED_ROWS_MAX: usize = 1024;
 /// The tally of a job with this many finished tasks is kept up to date even if nobody asks for it.
 const LARGE_JOB_TASKS_MIN: u64 = 16_384;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ pub(super) struct Tally {
     pub fields: BTreeMap<String, Field>,
     pub has_more_fields: bool,
     pub discards: Discards,
-    /// Whether some rows have not been counted yet, because there were too many for one request.
+    /// Whether something has not been counted yet: there were too many rows for one request, or a value was unreadable.
     #[serde(skip)]
     pub is_partial: bool,
 }
@@ -145,8 +145,11 @@ impl Tally {
             row_count += 1;
             bytes += tally.add(rows, row?);
         }
-        if row_count >= UNSTORED_ROWS_MAX
+        let has_gaps = (rows.has_caption_gaps)();
+        tally.is_partial |= has_gaps;
+        if row_count >= table.world().scheduler.search_limit(UNSTORED_ROWS_MAX) as u64
             && !is_outdated_view
+            && !has_gaps
             && let Err(error) = table.hub().retired().store_tally(table.id, &tally)
         {
             tracing::debug!(job = %table.id, %error, "failed to store the tally of a job");
@@ -250,7 +253,7 @@ pub async fn refresh(hub: Hub, blobs: BlobStore, budget: Budget) {
         let mut due = Vec::from_iter(refreshed.extract_if(.., |id, _| !counts.contains_key(id)).map(|(id, _)| id));
         for (id, count) in counts {
             let last_count = refreshed.entry(id).or_default();
-            if count >= LARGE_JOB_TASKS_MIN.max(*last_count + UNSTORED_ROWS_MAX) {
+            if count >= LARGE_JOB_TASKS_MIN.max(*last_count + UNSTORED_ROWS_MAX as u64) {
                 *last_count = count;
                 due.push(id);
             }
