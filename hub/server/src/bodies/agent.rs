@@ -133,8 +133,9 @@ pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> Age
     let mut states = BTreeMap::new();
     let mut trust_levels = BTreeMap::new();
     let mut groups = BTreeMap::new();
-    let agents = || world.agents.iter().filter(|(id, _)| is_visible(*id));
-    for (id, agent) in agents() {
+    let mut slow = 0;
+    for (id, agent) in world.agents.iter().filter(|(id, _)| is_visible(*id)) {
+        slow += u64::from(is_slow(id, world));
         *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
         *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
         let capabilities = &agent.capabilities;
@@ -155,10 +156,10 @@ pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> Age
     }
 
     AgentSummary {
-        total: agents().count() as u64,
+        total: states.values().sum(),
         by_state: states,
         by_trust_level: trust_levels,
-        slow: agents().filter(|(id, _)| is_slow(*id, world)).count() as u64,
+        slow,
         groups: groups.into_values().collect(),
         as_of_index: world.head.events,
     }

@@ -8,6 +8,9 @@ use forge_projections::jobs::Job;
 use forge_protocol::TaskSample;
 use std::time::Duration;
 
+/// A job's estimate looks at this many running tasks, and assumes that any others have just started.
+const ESTIMATED_TASKS_MAX: usize = 4096;
+
 /// Describes an attempt whose program has started, given its latest usage sample and that sample's age.
 ///
 /// The times are known from the log even without a sample, except for the length of the hub's own outages.
@@ -53,7 +56,7 @@ pub fn live_usage(
 pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) -> Option<u64> {
     let mean_ms = job.tasks()?.usage.mean_ms()?;
     let mut ends_in_ms = Vec::new();
-    for (lease, _) in world.scheduler.attempts().of_job(id) {
+    for (lease, _) in world.scheduler.attempts().of_job(id).take(ESTIMATED_TASKS_MAX) {
         let Some(live) = live_usage(world, lease, None, now) else { continue };
         match live.remaining_ms {
             Some(ms) => ends_in_ms.push(u128::from(ms.min(live.time_left_ms))),

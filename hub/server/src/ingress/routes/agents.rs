@@ -57,6 +57,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         .respond(|world| {
             let has_reviews = |id| is_operator && world.ledger.reviews(id).next().is_some();
             let agents = paging.in_order(world.agents.iter()).filter(|(id, agent)| {
+                let trust_level = || world.verification.trust()[*id].trust_level;
                 paging.includes(id.0)
                     && request.access.sees_agent(world, *id)
                     && provider.is_none_or(|provider| agent.provider == provider)
@@ -66,12 +67,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
                     && enrolment.is_none_or(|enrolment| agent.enrolment.0 == enrolment)
                     && slow.is_none_or(|slow| bodies::is_slow(*id, world) == slow)
                     && under_review.is_none_or(|wanted| has_reviews(*id) == wanted)
+                    && states.as_ref().is_none_or(|states| states.contains(&world.agent_state(*id).name()))
+                    && trust_levels.as_ref().is_none_or(|levels| levels.contains(&trust_level().name()))
             });
             let agents = agents.map(|(id, _)| (id.0, request.access.describe_agent(world, id)));
-            let agents = agents.filter(|(_, agent)| {
-                states.as_ref().is_none_or(|states| states.contains(&agent.state.name()))
-                    && trust_levels.as_ref().is_none_or(|levels| levels.contains(&agent.trust_level.name()))
-            });
             Ok(paging.page_of(agents, world.head.events))
         })
         .await
