@@ -9,26 +9,31 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 /// The server name that clients send. Servers ignore it.
 pub const TLS_NAME: &str = "forge";
 /// The DER prefix of an Ed25519 SubjectPublicKeyInfo. Source: RFC 8410, section 4.
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// Chooses the cryptography of all TLS in this process, unless that has been done. reqwest requires it.
+/// Chooses the cryptography of this process's HTTP clients, unless that has been done. reqwest requires it.
 pub fn install_crypto_provider() {
-    #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
-    let defaults = ring::default_provider();
-    // The default prefers P-384, which ring computes far more slowly. A whole fleet may connect at once.
-    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
-    let _ = CryptoProvider { kx_groups, ..defaults }.install_default();
+    let mut provider = CryptoProvider::clone(crypto_provider());
+    // Other people's servers may insist on it.
+    provider.kx_groups.push(ring::kx_group::SECP384R1);
+    let _ = provider.install_default();
 }
 
-/// Returns the cryptography of all TLS in this process.
+/// Returns the cryptography of the hub's servers, and of connections with pinned keys.
 pub fn crypto_provider() -> &'static Arc<CryptoProvider> {
-    install_crypto_provider();
-    CryptoProvider::get_default().expect("a provider is installed")
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
+        let defaults = ring::default_provider();
+        // A rustls server chooses P-384 whenever both sides have it, whatever their order. That takes another round trip,
+        // and ring computes it far more slowly.
+        Arc::new(CryptoProvider { kx_groups: vec![ring::kx_group::X25519, ring::kx_group::SECP256R1], ..defaults })
+    });
+    &PROVIDER
 }
 
 impl Identity {
@@ -203,6 +208,24 @@ mod tests {
     use quinn::{Connection, Endpoint};
 
     const PROTOCOL: &[u8] = b"test/1";
+
+    #[test]
+    fn server_takes_x25519_from_a_client_that_also_offers_p384() {
+        install_crypto_provider();
+        let provider = CryptoProvider::get_default().expect("it has been installed").clone();
+        let client = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let client = client.expect("it supports them").with_root_certificates(rustls::RootCertStore::empty());
+        let name = TLS_NAME.try_into().expect("a valid name");
+        let mut client = rustls::ClientConnection::new(Arc::new(client.with_no_client_auth()), name).expect("a client");
+        let mut server =
+            rustls::ServerConnection::new(Arc::new(Identity::generate().server_tls(&[]))).expect("a server");
+        let mut hello = Vec::new();
+        client.write_tls(&mut hello).expect("write the hello");
+        server.read_tls(&mut &hello[..]).expect("read the hello");
+        server.process_new_packets().expect("the hello is valid");
+        let group = server.negotiated_key_exchange_group().map(|group| group.name());
+        assert_eq!(group, Some(rustls::NamedGroup::X25519));
+    }
 
     /// Connects `client` to `server`, expecting the key `pin`. Returns both ends.
     async fn connect(server: &Identity, client: &Identity, pin: PublicKey) -> Option<(Connection, Connection)> {
