@@ -12,6 +12,8 @@ use reqwest::header::{CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGR
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -23,7 +25,7 @@ use tokio_tungstenite::tungstenite::{self, Message, handshake};
 const UDP_DEADLINE: Duration = round_trips(5);
 /// Timeout for connecting through a tunnel. It allows for the handshakes of TCP, a proxy, TLS, WebSocket and QUIC.
 const TUNNEL_DEADLINE: Duration = round_trips(8);
-/// How long UDP is tried alone. QUIC repeats its first packet after a second.
+/// How long UDP is tried alone, unless it has worked last time. QUIC repeats its first packet after a second.
 const UDP_HEAD_START: Duration = Duration::from_millis(1500);
 /// How long the preferred nodes are tried alone.
 const PREFERRED_HEAD_START: Duration = Duration::from_secs(2);
@@ -74,6 +76,8 @@ fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
 #[derive(Debug)]
 pub(crate) struct Dialer {
     dials: Semaphore,
+    /// Whether the last connection used UDP. A slow response then means a busy node, which tunnels would make busier.
+    has_udp: AtomicBool,
     v4: Mutex<Option<Endpoint>>,
     v6: Mutex<Option<Endpoint>>,
     /// Tells the tunnels to close. Each has a receiver.
@@ -82,8 +86,8 @@ pub(crate) struct Dialer {
 
 impl Default for Dialer {
     fn default() -> Dialer {
-        let (v4, v6, tunnels) = Default::default();
-        Dialer { dials: Semaphore::new(DIALS_MAX), v4, v6, tunnels }
+        let (has_udp, v4, v6, tunnels) = Default::default();
+        Dialer { dials: Semaphore::new(DIALS_MAX), has_udp, v4, v6, tunnels }
     }
 }
 
@@ -150,12 +154,14 @@ impl Dialer {
         }
         let mut udp = pin!(self.udp(config, address));
         let mut tunnel = pin!(async {
-            sleep(UDP_HEAD_START).await;
+            sleep(if self.has_udp.load(Relaxed) { UDP_DEADLINE } else { UDP_HEAD_START }).await;
             let tunnelled = self.tunnel(config, url).await?;
             // The tunnel works, but UDP is preferred, so try it once more, briefly. The first attempt may have gone
             // unanswered only because the node or the network was still down.
             let direct = timeout(2 * tunnelled.rtt() + 5 * STAGGER, self.udp(config, address)).await;
-            Ok(direct.ok().and_then(Result::ok).unwrap_or(tunnelled))
+            let direct = direct.ok().and_then(Result::ok);
+            self.has_udp.store(direct.is_some(), Relaxed);
+            Ok(direct.unwrap_or(tunnelled))
         });
         let both = |udp, tunnel| DialError::Both { udp: Box::new(udp), tunnel: Box::new(tunnel) };
         tokio::select! { biased;
@@ -186,7 +192,9 @@ impl Dialer {
             if attempts.is_empty() {
                 return Err(unresolved(io::ErrorKind::NotFound.into()));
             }
-            select_ok(attempts).await.map(|(connection, _)| connection)
+            let (connection, _) = select_ok(attempts).await?;
+            self.has_udp.store(true, Relaxed);
+            Ok(connection)
         };
         timeout(UDP_DEADLINE, dial).await.unwrap_or_else(|_| Err(DialError::Deadline { address: address.into() }))
     }

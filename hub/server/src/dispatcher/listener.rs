@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections per node, including handshakes in progress.
 const CONNECTIONS_MAX: usize = 65_536;
-const HANDSHAKES: HandshakeLimit = HandshakeLimit { retry_above: 256, max: 4096 };
+/// When a whole fleet connects, those that are admitted must finish before their agents try a tunnel too. Refusing is cheap.
+const HANDSHAKES: HandshakeLimit = HandshakeLimit { retry_above: 256, max: 1024 };
 /// Maximum number of connection attempts waiting to be accepted.
 const INCOMING_MAX: usize = 4096;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
