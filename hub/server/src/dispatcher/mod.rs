@@ -36,8 +36,14 @@ use forge_protocol::HubAddress;
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use futures::FutureExt;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+/// A node with this many sessions submits their signatures and reports together, at this interval.
+const GROUP_COMMIT_SESSIONS_MIN: usize = 64;
+const GROUP_COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How agents connect to the REST API to transfer blobs.
 #[derive(Clone)]
@@ -57,6 +63,7 @@ pub struct Dispatcher {
     sessions: Sessions,
     packer: Arc<packs::Packer>,
     mismatches: enrol::MismatchLog,
+    started: Instant,
 }
 
 impl Dispatcher {
@@ -77,12 +84,22 @@ impl Dispatcher {
             sessions: Sessions::default(),
             packer: Arc::default(),
             mismatches: enrol::MismatchLog::default(),
+            started: Instant::now(),
         })
     }
 
     /// Returns the registry of agents connected to this node.
     pub fn sessions(&self) -> &Sessions {
         &self.sessions
+    }
+
+    /// Waits until a fact that is not urgent should be submitted. In a large fleet, each would otherwise take a commit.
+    async fn next_group_commit(&self) {
+        if self.sessions.count() >= GROUP_COMMIT_SESSIONS_MIN {
+            let interval_count = self.started.elapsed().as_millis() / GROUP_COMMIT_INTERVAL.as_millis() + 1;
+            let due_ms = interval_count * GROUP_COMMIT_INTERVAL.as_millis();
+            tokio::time::sleep_until(self.started + Duration::from_millis(due_ms as u64)).await;
+        }
     }
 
     /// Spawns packing, crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is

@@ -13,14 +13,14 @@ use super::streams::{ControlError, ControlReader, StreamResult};
 use super::{Dispatcher, checkpoint, resume, submit};
 use crate::handle::Hub;
 use attempts::Stream;
-use forge_event::{AgentId, DurationMs, Epoch, EventIndex, LeaseId, LostReason, ResultOutcome, signing};
+use forge_event::{AgentId, DurationMs, Epoch, EventIndex, LeaseId, LostReason, ProjectId, ResultOutcome, signing};
 use forge_network::{Connection, ConnectionEnd, StreamSender};
 use forge_protocol::{
     Action, AgentToHub, Checkpoint, CloseCode, HubSession, HubToAgent, LeaderReply, Now, Signature, SubmissionId, frame,
 };
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -94,6 +94,8 @@ struct Session<'a, C: Connection> {
     has_packed: bool,
     /// When the agent may next ask about its cache.
     cached_at: Instant,
+    /// The projects to which the agent has proved that it once had access.
+    granted_projects: BTreeSet<ProjectId>,
     ended: bool,
 }
 
@@ -144,6 +146,7 @@ impl<'a, C: Connection> Session<'a, C> {
             checkpoint_pending: false,
             has_packed: false,
             cached_at: Instant::now(),
+            granted_projects: BTreeSet::new(),
             ended: false,
         }
     }
@@ -246,7 +249,7 @@ impl<'a, C: Connection> Session<'a, C> {
         let now = self.now();
         while let Some((id, submission)) = self.machine.poll_submission(now) {
             let submitted =
-                submit::submit(self.hub.clone(), self.agent, self.epoch, self.confirmed_position, submission);
+                submit::submit(self.dispatcher.clone(), self.agent, self.epoch, self.confirmed_position, submission);
             self.submissions.push(async move { (id, submitted.await) }.boxed());
         }
     }

@@ -1,20 +1,23 @@
 //! Translates a session's submissions into commands, and their outcomes into replies.
 
+use super::Dispatcher;
 use super::assignments::is_valid_salvage;
 use crate::handle::Hub;
 use forge_event::{AgentId, AgentLost, AgentStopping, AttemptSalvaged, Epoch, Event, LeaseId, ResultsSigned};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
+use std::sync::Arc;
 
 /// Sends a submission to the leader and waits for the outcome. `confirmed_position` is how far the agent has confirmed
 /// its chain of results; see [`Command::Deliver`].
 pub async fn submit(
-    hub: Hub,
+    dispatcher: Arc<Dispatcher>,
     agent: AgentId,
     epoch: Epoch,
     confirmed_position: u64,
     submission: Submission,
 ) -> LeaderReply {
+    let hub = &dispatcher.hub;
     let fact = |event: Event| Command::Fact(event.into());
     match submission {
         Submission::Deliver(deliveries) => {
@@ -28,19 +31,20 @@ pub async fn submit(
             }
         }
         Submission::ReportFailed { lease, code, log } => {
-            commit(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
+            commit(hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
-        Submission::Salvaged { lease, result } => Box::pin(salvage(&hub, agent, lease, result)).await,
+        Submission::Salvaged { lease, result } => Box::pin(salvage(hub, agent, lease, result)).await,
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let signed = ResultsSigned { agent, upto, head, signature };
-            let reply = commit(&hub, fact(signed.into())).await;
+            dispatcher.next_group_commit().await;
+            let reply = commit(hub, fact(signed.into())).await;
             let is_signed = || hub.read(|world| world.aggregation.chains()[agent].signed >= upto);
             // The leader rejects a repeated signature. If the state already has this one, an earlier submission was
             // committed and only its response was lost, so report success.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
-        Submission::Draining => commit(&hub, fact(AgentStopping { agent, epoch }.into())).await,
-        Submission::AgentLost(reason) => commit(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
+        Submission::Draining => commit(hub, fact(AgentStopping { agent, epoch }.into())).await,
+        Submission::AgentLost(reason) => commit(hub, fact(AgentLost { agent, epoch, reason }.into())).await,
     }
 }
 

@@ -115,7 +115,7 @@ pub struct Node {
     servers: JoinSet<()>,
     tasks: JoinSet<()>,
     transport: Arc<QuicTransport>,
-    _runtimes: [SideRuntime; 2],
+    _runtimes: [SideRuntime; 3],
 }
 
 impl Node {
@@ -169,6 +169,7 @@ impl Node {
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
         let log_thread = SideRuntime::for_log().map_err(NodeError::Thread)?;
+        let packets = SideRuntime::for_packets().map_err(NodeError::Thread)?;
         let sessions = SideRuntime::for_sessions().map_err(NodeError::Thread)?;
         let ca = certificates.ca.subscribe();
         let serves_tls = !file.plain_rest;
@@ -214,7 +215,7 @@ impl Node {
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
-        let agents = sessions.run(async move { AgentListener::bind(&identity, listen.agents) }).await;
+        let agents = packets.run(async move { AgentListener::bind(&identity, listen.agents) }).await;
         let agents = agents.flatten().map_err(cannot_listen("agents", file.listen.agents))?;
         listen.agents = agents.address();
         servers.spawn_on(agents.run(dispatcher, listeners.clone()), &sessions.handle);
@@ -251,7 +252,7 @@ impl Node {
             servers,
             tasks,
             transport,
-            _runtimes: [log_thread, sessions],
+            _runtimes: [log_thread, packets, sessions],
         })
     }
 

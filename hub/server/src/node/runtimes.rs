@@ -1,9 +1,10 @@
-//! A node's three runtimes.
+//! A node's four runtimes.
 //!
 //! * Raft, the sequencer and peer links share one thread. Every batch passes through all three, so that avoids
 //!   cross-CPU handoffs.
-//! * Agent sessions have threads of their own. One task receives all of their packets, for 50 µs at a time, and would
-//!   fall behind if it had to take turns with thousands of REST connections.
+//! * One task receives the packets of all agents, for 50 µs at a time. It has a thread to itself, because the kernel
+//!   would drop packets if it had to take turns with thousands of sessions.
+//! * Agent sessions have threads of their own, so that REST cannot starve them.
 //! * REST and everything else run on the main runtime.
 
 use std::future::Future;
@@ -40,6 +41,14 @@ impl SideRuntime {
     /// Fails if a thread cannot be spawned.
     pub fn for_log() -> io::Result<SideRuntime> {
         SideRuntime::start("forge-log", &mut Builder::new_current_thread())
+    }
+
+    /// Starts the single-threaded runtime that receives the packets of agents.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be spawned.
+    pub fn for_packets() -> io::Result<SideRuntime> {
+        SideRuntime::start("forge-packets", &mut Builder::new_current_thread())
     }
 
     /// Starts the multi-threaded runtime for agent sessions.

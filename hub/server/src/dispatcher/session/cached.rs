@@ -1,7 +1,8 @@
 //! Tells an agent which of its cached blobs have been deleted. The agent asks, so it does not matter how long it was offline.
 
 use super::Session;
-use forge_event::{Digest, JobId};
+use crate::storage::blobs::Grant;
+use forge_event::{Digest, JobId, ProjectId};
 use forge_network::Connection;
 use forge_protocol::limits::{CACHED_BLOBS_MAX, CACHED_INTERVAL_MS_MIN};
 use forge_protocol::{CachedBlobs, HubToAgent};
@@ -21,7 +22,7 @@ impl<C: Connection> Session<'_, C> {
         }
         self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
         // Narrow both lists to what the hub has deleted. Without a valid grant, everything listed is evicted.
-        if let Some(project) = self.dispatcher.blobs.project_granted(&write_query, self.agent) {
+        if let Some(project) = self.project_granted(&write_query) {
             // Report only on the blobs of finished jobs. An agent that could find out which blobs an unfinished job has
             // written could tell whether its own shard is a spot check.
             self.hub.read(|world| {
@@ -36,5 +37,15 @@ impl<C: Connection> Session<'_, C> {
         if !deleted.is_empty() {
             self.send_control(&HubToAgent::Evict(deleted)).await;
         }
+    }
+
+    /// Returns the project that `query` names, if the agent has ever had access to it. A session verifies that once for
+    /// each project, because a signature costs more than all of the agent's other reports.
+    fn project_granted(&mut self, query: &str) -> Option<ProjectId> {
+        let (Grant { project, .. }, _) = Grant::read(query)?;
+        if !self.granted_projects.contains(&project) {
+            self.granted_projects.insert(self.dispatcher.blobs.project_granted(query, self.agent)?);
+        }
+        Some(project)
     }
 }

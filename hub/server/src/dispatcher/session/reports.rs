@@ -102,9 +102,10 @@ impl<C: Connection> Session<'_, C> {
 
     /// Proposes a fact without retrying it. Use it for facts that a later message from the agent repeats or supersedes.
     fn record(&mut self, fact: Fact) {
-        let hub = self.hub.clone();
+        let dispatcher = self.dispatcher.clone();
         self.push(async move {
-            if let Err(error) = hub.command(Command::Fact(fact)).await {
+            dispatcher.next_group_commit().await;
+            if let Err(error) = dispatcher.hub.command(Command::Fact(fact)).await {
                 tracing::debug!(?error, "report not recorded");
             }
             StreamResult::NothingToDo
