@@ -12,6 +12,7 @@ mod imported;
 mod manual;
 mod moves;
 mod outages;
+mod pacing;
 mod placement;
 mod properties;
 mod queue;

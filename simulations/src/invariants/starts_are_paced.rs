@@ -1,4 +1,5 @@
-//! The tasks that have just been assigned, and have not been seen to start, fit into twice the window.
+//! The tasks that have just been assigned, and have not been seen to start, fit into twice the window. No task
+//! moves while the window is full.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Event, EventIndex, LeaseId, Phase, Role};
@@ -30,6 +31,10 @@ impl Invariant for StartsArePaced {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         for (index, event) in batch.batch.events() {
+            if let Event::MoveRequested(e) = event {
+                let has_room = world.jobs.get(e.job).is_none_or(|job| world.scheduler.start_room(job) > 0);
+                ensure(has_room, || format!("{} is to move, although its job's starts are paced", e.lease()))?;
+            }
             let Event::ShardAssigned(e) = event else { continue };
             let leases = Vec::from_iter(e.shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt }));
             if e.role == Role::Work && !self.granted.contains(&leases[0]) {

@@ -78,6 +78,10 @@ fn better_agent(
     let scheduler = &d.world.scheduler;
     let LeaseId { job: id, shard, .. } = lease;
     let job = &d.world.jobs[id];
+    // A move is one more start. While starts are paced, agents are idle because the hub is busy.
+    if scheduler.start_room(job) == 0 {
+        return None;
+    }
     let work = scheduler.work(id)?;
     let grant = scheduler.leases().find(holder, lease)?;
     let history = work.history(shard);

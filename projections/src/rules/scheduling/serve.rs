@@ -214,6 +214,9 @@ fn offer_untouched(
     let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
     let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
+    // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could have.
+    let idle_count = u64::from(world.scheduler.workers()[agent].idle_count_for(demand));
+    let room = room.min(idle_count.max(even_share(world, demand, world.scheduler.start_room(job))));
     let lease_count =
         (alike_count / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
     let shards = match batch_size {
