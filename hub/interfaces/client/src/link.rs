@@ -30,6 +30,8 @@ pub const SMALL_BYTES_MAX: u64 = 32 << 10;
 /// With [`Config::spares_connections`], the shared connection carries bodies of up to this size, and this many of them.
 const SPARED_BYTES_MAX: u64 = 128 << 10;
 const SPARED_BODIES_MAX: u64 = 16;
+/// It stops carrying any once it has had a backlog for this long. With packet loss, one connection is too slow.
+const SPARED_BACKLOG_MAX: Duration = Duration::from_secs(2);
 /// Maximum numbers of pooled connections in use. Small bodies have their own, so that they never wait for large ones.
 const SMALL_CONNECTIONS_MAX: usize = 32;
 pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
@@ -50,6 +52,7 @@ pub struct Link {
     /// The largest body that may use the shared connection, and the room that is left on it.
     shared_body_bytes_max: u64,
     shared_bytes: Semaphore,
+    spares_connections: bool,
     small: Semaphore,
     pub downloads: Semaphore,
     pub uploads: Semaphore,
@@ -60,6 +63,8 @@ pub struct Link {
 
 #[derive(Default)]
 struct Observations {
+    /// When the shared connection was last found without a body.
+    shared_idle_at: Option<Instant>,
     delay: Option<Duration>,
     delay_set_at: Option<Instant>,
     bandwidth: Option<u64>,
@@ -126,6 +131,7 @@ impl Link {
             pool: for_hub(config, || builder().http1_only())?,
             store: OnceLock::new(),
             shared_bytes: Semaphore::new((shared_body_bytes_max * body_count) as usize),
+            spares_connections: config.spares_connections,
             small: Semaphore::new(SMALL_CONNECTIONS_MAX),
             downloads: Semaphore::new(DOWNLOAD_CONNECTIONS_MAX),
             uploads: Semaphore::new(UPLOAD_CONNECTIONS_MAX),
@@ -145,6 +151,9 @@ impl Link {
         large_connections: &'l Semaphore,
     ) -> (&'l reqwest::Client, SemaphorePermit<'l>) {
         let is_small = bytes <= SMALL_BYTES_MAX;
+        if self.spares_connections && self.has_lasting_backlog() {
+            self.shared_bytes.close();
+        }
         // Small bodies use the shared connection while it has room for their bytes.
         if bytes <= self.shared_body_bytes_max
             && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32)
@@ -153,6 +162,15 @@ impl Link {
         }
         let connections = if is_small { &self.small } else { large_connections };
         (&self.pool, connections.acquire().await.expect("the semaphore is never closed"))
+    }
+
+    /// Returns whether the shared connection has been carrying bodies for longer than [`SPARED_BACKLOG_MAX`].
+    fn has_lasting_backlog(&self) -> bool {
+        let mut observations = self.observations();
+        if self.shared_bytes.available_permits() as u64 == SPARED_BYTES_MAX * SPARED_BODIES_MAX {
+            observations.shared_idle_at = Some(Instant::now());
+        }
+        observations.shared_idle_at.is_some_and(|at| at.elapsed() > SPARED_BACKLOG_MAX)
     }
 
     /// Returns the time of the quickest recent response.
@@ -231,6 +249,19 @@ mod tests {
             assert_eq!(link.is_long(), is_long, "{:?}", link.delay());
             tokio::time::advance(DELAY_HOLD).await;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_share_a_connection_until_it_falls_behind() {
+        let link = Link::new(&Config { spares_connections: true, ..Config::default() }).expect("a link");
+        let download = || link.connection(SPARED_BYTES_MAX, &link.downloads);
+        let is_shared = |(client, _): &(&reqwest::Client, SemaphorePermit<'_>)| std::ptr::eq(*client, &link.shared);
+        drop(download().await);
+        tokio::time::advance(2 * SPARED_BACKLOG_MAX).await;
+        let burst = [download().await, download().await];
+        assert!(burst.iter().all(is_shared), "idle time is no backlog");
+        tokio::time::advance(2 * SPARED_BACKLOG_MAX).await;
+        assert!(!is_shared(&download().await), "the burst is still in progress");
     }
 
     #[test]
