@@ -159,6 +159,7 @@ impl FaultInjector {
                 self.cluster.storage(node).set_sync(SYNC_MS);
             }
             Fault::Transfer => self.transfer().await,
+            Fault::Rebalance { target } => self.cluster.redial(self.node(target)),
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
             Fault::Rollback { target, age_ms, is_purged } => self.roll_back(self.node(target), age_ms, is_purged).await,
             Fault::BitRot { target } => self.rot(self.node(target)).await,

@@ -21,6 +21,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
         let step = Fault::ClockStep { node_count: rng.between(1, NODES), by_ms: *rng.pick(&[-3, 3]) * DAY_MS };
         schedule.push((at_ms + rng.between(0, 10_000), step));
         at_ms += rng.between(1_500, 5_000);
+        schedule.push((at_ms - 1_000, Fault::Rebalance { target: Target::Node(outage % NODES + 1) }));
         let for_ms = rng.between(35_000, 60_000);
         match (seed + outage) % 5 {
             0 => schedule.push((at_ms, Fault::PowerCut { down_ms: for_ms })),

@@ -65,9 +65,10 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 39] = [
+pub const WORKLOADS: [&str; 40] = [
     "wide-area network",
     "task moved",
+    "summary read",
     "shard held back",
     "calls batched",
     "tasks added",

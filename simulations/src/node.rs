@@ -19,7 +19,7 @@ use crate::storage::{Image, Storage};
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, CLUSTER_FORMAT, Digest, LeaseId, NodeId};
 use forge_hub::cluster::peers::Peers;
-use forge_hub::dispatcher::RestAccess;
+use forge_hub::dispatcher::{RestAccess, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::handle::retired::RetiredJobs;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
@@ -103,6 +103,7 @@ struct Running {
     hub: Hub,
     blobs: BlobStore,
     peers: Peers,
+    sessions: Sessions,
     router: axum::Router,
     log: Arc<RaftLog>,
     committed: Arc<CommittedWorld>,
@@ -380,10 +381,11 @@ impl Cluster {
         let blob_dir = blobs.dir().expect("a node has a blob directory").clone();
         tasks.spawn(scrub::run(hub.clone(), blob_dir, None, shared.scrub, metrics, stop.clone()));
         tasks.spawn(prune::run(hub.clone(), PastStates::new(hub.clone(), budget)));
+        let sessions = dispatcher.sessions().clone();
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
         tokio::spawn(self.clone().switch_when_ready(node, peers.clone(), stop.clone()));
-        let running = Running { start_number, hub, blobs, peers, router, log, committed, alive, stop, tasks };
+        let running = Running { start_number, hub, blobs, peers, sessions, router, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true

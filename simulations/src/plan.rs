@@ -102,6 +102,10 @@ pub enum Fault {
         for_ms: u64,
     },
     Transfer,
+    /// The node has all its agents connect again, as it does with some after another node has started.
+    Rebalance {
+        target: Target,
+    },
     /// The node takes a snapshot, so that it can purge its log and restart from the snapshot.
     Snapshot {
         target: Target,

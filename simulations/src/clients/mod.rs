@@ -11,6 +11,7 @@ mod submissions;
 mod tasks;
 mod team;
 mod verified;
+mod watcher;
 
 use crate::hub_faults::SUBMISSIONS_MS;
 use crate::invariants::Observation;

@@ -63,6 +63,7 @@ pub mod secrets_are_provided;
 mod shortages_hold_work_back;
 mod starts_are_paced;
 mod stopped_tasks_are_charged;
+mod summaries_count_each_row;
 mod task_checks_stay_in_project;
 mod time_limits_only_rise;
 mod unfinished_jobs_keep_their_blobs;
@@ -98,6 +99,8 @@ pub enum Observation<'a> {
     Uploaded { status: &'a Status, event_copies: usize, file_copies: usize },
     /// A client read a job after its submission was acknowledged, from a node that had applied event `applied`.
     ReadBack { node: u64, job: JobId, applied: EventIndex, found: bool },
+    /// A client got the summary of an unverified job's tasks.
+    Summarized { job: JobId, summary: &'a forge_api::task::TaskSummary },
     /// A client downloaded a job's output.
     Downloaded { digest: Digest, bytes: &'a [u8] },
     /// The holder of this key downloaded a colleague's private upload.
@@ -223,6 +226,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(shortages_hold_work_back::ShortagesHoldWorkBack),
         Box::new(starts_are_paced::StartsArePaced::default()),
         Box::new(rows_have_their_logs::RowsHaveTheirLogs::default()),
+        Box::new(summaries_count_each_row::SummariesCountEachRow),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),

@@ -41,6 +41,14 @@ impl Cluster {
         }
     }
 
+    /// Has all agents of a node connect again, if it is running.
+    pub fn redial(&self, node: u64) {
+        if let Some(running) = &lock(&self.0.nodes)[&node].running {
+            self.0.trace.count_fault("agents rebalanced");
+            running.sessions.redial(usize::MAX, EventIndex(u64::MAX));
+        }
+    }
+
     /// Hands other agents' leases to dishonest agents, as a faulty node might. The leader must reject their results.
     async fn steal_leases(self, hub: Hub, sessions: Sessions) {
         loop {
