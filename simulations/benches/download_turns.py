@@ -8,6 +8,7 @@ and 1.2. In the second case, the first agent's own link is slower still, and the
 
 import json
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -21,7 +22,7 @@ COPY_SECONDS = 8 * INPUT_BYTES / (MBIT_PER_S * 1e6)
 
 
 def measure(cluster, case, copies):
-    """Runs a task on every agent with a new input, until `copies` of them have started."""
+    """Runs a task on every agent with a new input, until `copies` of them have started. Returns whether the targets are met."""
     Path("input").write_bytes(os.urandom(INPUT_BYTES))
     cluster.limit("n1", 10_000)
     cluster.forge("blob put input")
@@ -31,6 +32,7 @@ def measure(cluster, case, copies):
     starts = {}
     shown = None
     while len(starts) < copies:
+        assert time.time() - submitted < 3 * copies * COPY_SECONDS, f"only {len(starts)} tasks have started"
         time.sleep(1)
         shown = shown if time.time() - submitted > 6 else cluster.json(f"job show {job}")["progress"].get("fetching")
         for task in cluster.get(f"/v1/jobs/{job}/tasks?state=running")["data"]:
@@ -42,12 +44,15 @@ def measure(cluster, case, copies):
     figures = {"case": case, "first": round(first, 2), "last": round(last, 2), "met": first <= 3 and last <= 1.2}
     figures |= {"starts_s": sorted(round(start, 1) for start in starts.values()), "fetching": shown}
     print(json.dumps({"bench": "download turns"} | figures), flush=True)
+    return figures["met"]
 
 
 with LocalAreaCluster(FORGE, ["n1", *AGENTS]) as cluster:
     cluster.start()
     for agent in AGENTS:
         cluster.add_agent(agent, cpus=1)
-    measure(cluster, "thin uplink", len(AGENTS))
+    is_thin_met = measure(cluster, "thin uplink", len(AGENTS))
     cluster.limit(AGENTS[0], 1)
-    measure(cluster, "one slow receiver", len(AGENTS) - 1)
+    is_slow_met = measure(cluster, "one slow receiver", len(AGENTS) - 1)
+if not (is_thin_met and is_slow_met):
+    sys.exit("a target was missed")

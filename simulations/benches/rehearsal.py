@@ -3,13 +3,14 @@
     FORGE=target/release/forge python simulations/benches/rehearsal.py [--plot FILE] [cost] [burst] [load] [million]
 
 Needs `forge-benches` beside FORGE or in BENCHES, matplotlib for the plot, and a limit of 20,000 open files. Prints NDJSON, and fails
-if a task is lost or repeated without cause.
+if a target is missed, or a task is lost or repeated without cause.
 """
 
 import argparse
 import json
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 FORGE = Path(os.environ.setdefault("FORGE", "target/release/forge")).resolve()
@@ -18,6 +19,7 @@ CPUS = 8
 #: The offered loads of the sweep, in tasks per second. Each runs on the same fleet, with shorter tasks.
 LOADS = (1000, 2000, 4000, 8000, 16_000, 32_000)
 SWEEP_AGENTS = 2000
+missed = []
 
 
 def fleet(options):
@@ -42,6 +44,8 @@ def busy_us(figures):
 def report(target, value, at_most=None, at_least=None):
     is_met = value <= at_most if at_least is None else value >= at_least
     print(json.dumps({"target": target, "value": round(value, 3), "limit": at_most or at_least, "met": is_met}), flush=True)
+    if not is_met:
+        missed.append(target)
 
 
 def cost(_):
@@ -58,11 +62,11 @@ def burst(_):
 
 
 def load(arguments):
-    runs = [lines(SWEEP_AGENTS, rate, min(40 * rate, 100_000)) for rate in LOADS]
+    runs = [lines(SWEEP_AGENTS, rate, min(40 * rate, 60_000)) for rate in LOADS]
     throughputs = [figures["audit"]["tasks_per_s"] for figures in runs]
     overloaded = [throughput for rate, throughput in zip(LOADS, throughputs) if rate >= 4 * max(throughputs)]
-    if overloaded:
-        report("throughput at four times saturation, relative to the peak", min(overloaded) / max(throughputs), at_least=0.8)
+    assert overloaded, "this machine needs higher LOADS"
+    report("throughput at four times saturation, relative to the peak", min(overloaded) / max(throughputs), at_least=0.8)
     if arguments.plot:
         plot(throughputs, arguments.plot)
 
@@ -83,8 +87,8 @@ def plot(throughputs, path):
 
 
 def million(_):
-    small = lines(500, 2000, 100_000)
-    large = lines(10_000, 2000, 1_000_000, "--show")
+    large = lines(10_000, 1000, 1_000_000, "--show")
+    small = lines(500, large["audit"]["tasks_per_s"], 30_000)
     report("CPU time per task with 10,000 agents, relative to 500", busy_us(large) / busy_us(small), at_most=1.5)
     report("peak memory in GiB", large["rss_kib_peak"] / 2**20, at_most=4)
     report("job show with 1,000,000 tasks, relative to 1,000", large["job_show_ms"] / large["small_job_show_ms"], at_most=3)
@@ -99,3 +103,5 @@ if __name__ == "__main__":
     arguments = parser.parse_args()
     for name in arguments.parts or PARTS:
         PARTS[name](arguments)
+    if missed:
+        sys.exit(f"missed: {'; '.join(missed)}")

@@ -37,7 +37,9 @@ const JOB_SLACK: Duration = Duration::from_secs(300);
 /// The fleet must also get this many tasks done per second, or the job times out.
 const TASKS_PER_S_MIN: u64 = 50;
 /// A fleet that is complete before the job starts arrives at this rate.
-const ARRIVALS_PER_S: f64 = 400.0;
+const ARRIVALS_PER_S: f64 = 250.0;
+/// The last agent must have joined this long after its arrival.
+const JOIN_SLACK: Duration = Duration::from_secs(60);
 /// How long the CPU time of an idle fleet is measured.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The size of the job with whose `job show` that of the large one is compared.
@@ -107,7 +109,9 @@ pub async fn run(options: &Rehearsal, dir: &Path) -> Result<Value> {
     let starts_complete = options.burst || options.steady;
     let mut seats = start_fleet(options, &arrivals, ideal_time);
     let awaited_count = if starts_complete { options.agents as u64 } else { 1 };
+    let join_deadline = Instant::now() + Duration::from_secs_f64(options.agents as f64 / ARRIVALS_PER_S) + JOIN_SLACK;
     while workload.joined_count.load(Relaxed) < awaited_count {
+        ensure!(Instant::now() < join_deadline, "only {} agents have joined", workload.joined_count.load(Relaxed));
         tokio::select! { biased;
             Some(failed) = seats.join_next() => return Err(failed?),
             () = sleep(Duration::from_millis(100)) => {}

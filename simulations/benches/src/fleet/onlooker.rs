@@ -5,6 +5,7 @@ use crate::report::rounded;
 use anyhow::{Result, ensure};
 use forge_client::{Client, Request};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -13,30 +14,46 @@ use tokio::time::{Instant, sleep};
 const INTERVAL: Duration = Duration::from_secs(2);
 const REPETITIONS: usize = 9;
 
+/// What the pages of a job and of the agents ask for.
+const PATHS: [&str; 6] = [
+    "/v1/jobs/{job}",
+    "/v1/jobs/{job}/tasks/summary",
+    "/v1/jobs/{job}/tasks",
+    "/v1/jobs/{job}/tasks?state=failed",
+    "/v1/agents/summary",
+    "/v1/agents",
+];
+
 /// The response times of the requests that were made while the job ran.
 #[derive(Default)]
 pub struct Onlooker {
-    times: Vec<Duration>,
+    times_by_path: BTreeMap<&'static str, Vec<Duration>>,
     failure_count: u64,
 }
 
 impl Onlooker {
-    /// Asks for the job regularly, until the future is dropped.
+    /// Makes one request after another, until the future is dropped.
     pub async fn watch(&mut self, client: &Client, job: &str) -> ! {
         loop {
-            let started = Instant::now();
-            match client.send(Request::get(format!("/v1/jobs/{job}"))).await {
-                Ok(_) => self.times.push(started.elapsed()),
-                Err(_) => self.failure_count += 1,
+            for path in PATHS {
+                let started = Instant::now();
+                match client.send(Request::get(path.replace("{job}", job))).await {
+                    Ok(_) => self.times_by_path.entry(path).or_default().push(started.elapsed()),
+                    Err(_) => self.failure_count += 1,
+                }
+                sleep(INTERVAL).await;
             }
-            sleep(INTERVAL).await;
         }
     }
 
-    pub fn metrics(mut self) -> Value {
-        self.times.sort_unstable();
-        let ms = |time: Option<&Duration>| time.map(|time| time.as_millis() as u64);
-        json!({"ms_p50": ms(self.times.get(self.times.len() / 2)), "ms_max": ms(self.times.last()), "failed": self.failure_count})
+    pub fn metrics(self) -> Value {
+        let mut metrics = json!({"failed": self.failure_count});
+        for (path, mut times) in self.times_by_path {
+            times.sort_unstable();
+            metrics["ms_p50"][path] = (times[times.len() / 2].as_millis() as u64).into();
+            metrics["ms_max"][path] = (times[times.len() - 1].as_millis() as u64).into();
+        }
+        metrics
     }
 }
 
