@@ -8,18 +8,21 @@ use super::lazy_timer::LazyTimer;
 use crate::handle::Hub;
 use crate::storage::blobs::{BlobError, BlobStore, LimitError, Writer};
 use bytes::Bytes;
-use forge_event::{BlobRecorded, Digest, JobId, Place};
+use forge_event::{BlobRecorded, Digest, JobId, Place, ProjectId};
 use forge_projections::{CommandError, Rejection};
 use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
 use futures::stream::{FuturesUnordered, StreamExt};
 use machine::Packs;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 /// Maximum total size of the attachments that a node holds in memory.
-const WAITING_BYTES_MAX: usize = 256 << 20;
+const WAITING_BYTES_MAX: usize = 512 << 20;
+/// The same for one project, whose packs may be stuck behind its own uploads.
+const PROJECT_WAITING_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_adapters::command::PACK_BYTES_MAX);
@@ -38,18 +41,20 @@ pub(super) struct Packer {
     changed: Notify,
     /// Has a permit for each byte of [`WAITING_BYTES_MAX`].
     room: Arc<Semaphore>,
+    project_rooms: Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>,
 }
 
 struct Member {
     contents: Bytes,
     /// Closed if the session has ended. The agent then sends its result again.
     reply: oneshot::Sender<Result<Place, PackError>>,
-    _room: OwnedSemaphorePermit,
+    _room: [OwnedSemaphorePermit; 2],
 }
 
 impl Default for Packer {
     fn default() -> Packer {
-        Packer { packs: Mutex::default(), changed: Notify::new(), room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)) }
+        let room = Arc::new(Semaphore::new(WAITING_BYTES_MAX));
+        Packer { packs: Mutex::default(), changed: Notify::new(), room, project_rooms: Mutex::default() }
     }
 }
 
@@ -66,12 +71,26 @@ impl Packer {
     ) -> impl Future<Output = Result<Place, PackError>> + use<> {
         let (reply, place) = oneshot::channel();
         let bytes = contents.len();
-        if let Ok(room) = self.room.clone().try_acquire_many_owned(bytes as u32) {
-            let running_count = hub.read(|world| world.jobs.get(job).map_or(0, |job| job.running_count()));
-            let wait = machine::wait_for_others(duration, running_count);
-            self.packs().add(job, Member { contents, reply, _room: room }, bytes, wait, Instant::now());
+        match hub.read(|world| world.jobs.get(job).map(|job| (job.project(), job.running_count()))) {
+            Some((project, running_count)) => {
+                if let Some(room) = self.take_room(project, bytes as u32) {
+                    let wait = machine::wait_for_others(duration, running_count);
+                    self.packs().add(job, Member { contents, reply, _room: room }, bytes, wait, Instant::now());
+                }
+            }
+            None => {
+                let _ = reply.send(Err(PackError::JobEnded));
+            }
         }
         async { place.await.unwrap_or(Err(PackError::Unavailable)) }
+    }
+
+    /// Reserves memory for an attachment, if both the node and the project have room.
+    fn take_room(&self, project: ProjectId, bytes: u32) -> Option<[OwnedSemaphorePermit; 2]> {
+        let mut rooms = self.project_rooms.lock().unwrap_or_else(PoisonError::into_inner);
+        let project_room = rooms.entry(project).or_insert_with(|| Arc::new(Semaphore::new(PROJECT_WAITING_BYTES_MAX)));
+        let of_project = project_room.clone().try_acquire_many_owned(bytes).ok()?;
+        Some([of_project, self.room.clone().try_acquire_many_owned(bytes).ok()?])
     }
 
     /// Has the packs that are due written.
@@ -189,5 +208,20 @@ fn reply(members: Vec<Member>, answer: impl Fn(u64) -> Result<Place, PackError>)
         // The session may have ended, and then its agent sends the result again.
         let _ = member.reply.send(answer(offset));
         offset += member.contents.len() as u64;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_project_cannot_take_all_room() {
+        let packer = Packer::default();
+        let take = |project| packer.take_room(ProjectId(project), ATTACHMENT_BYTES_MAX as u32);
+        let held = Vec::from_iter(std::iter::from_fn(|| take(1)));
+        assert!(take(2).is_some(), "another project is turned away after {} attachments", held.len());
+        drop(held);
+        assert!(take(1).is_some(), "the room has not come back");
     }
 }
