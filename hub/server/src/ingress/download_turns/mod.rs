@@ -42,14 +42,13 @@ pub struct DownloadTurns(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     jobs: BTreeMap<JobId, JobDownloads>,
-    /// Set while a task is taking samples, which it does for as long as there are `jobs`.
-    width: Option<Width>,
 }
 
 #[derive(Default)]
 struct JobDownloads {
     /// By the event that assigned their tasks.
     receivers: BTreeMap<EventIndex, Receiver>,
+    width: Width,
     sent_bytes: u64,
     sampled_bytes: u64,
     bytes_per_s: Option<f64>,
@@ -63,26 +62,34 @@ struct Receiver {
 }
 
 impl JobDownloads {
-    fn assign_turns(&self, limit: usize) {
+    fn assign_turns(&self) {
         for (position, receiver) in self.receivers.values().enumerate() {
-            let has_turn = position < limit;
+            let has_turn = position < self.width.limit();
             receiver.has_turn.send_if_modified(|current| std::mem::replace(current, has_turn) != has_turn);
         }
     }
 
-    /// Updates the rate, and returns the bytes that have been sent in the `time` since the last call.
-    fn sample(&mut self, time: Duration) -> u64 {
+    /// Adjusts the rate and the turns to what has been sent in the `time` since the last call.
+    fn sample(&mut self, time: Duration) {
         let bytes = self.sent_bytes - std::mem::replace(&mut self.sampled_bytes, self.sent_bytes);
         let rate = bytes as f64 / time.as_secs_f64();
         self.bytes_per_s = Some(self.bytes_per_s.map_or(rate, |earlier| earlier + RATE_WEIGHT * (rate - earlier)));
         self.idle_time = if self.receivers.is_empty() { self.idle_time + time } else { Duration::ZERO };
-        bytes
+        let download_counts = self.receivers.values().map(|receiver| receiver.download_count);
+        self.width.update(Sample {
+            time,
+            sent_bytes: bytes,
+            contender_count: self.receivers.len(),
+            download_count: download_counts.clone().sum(),
+            paused_download_count: download_counts.skip(self.width.limit()).sum(),
+        });
+        self.assign_turns();
     }
 
-    fn describe(&self, limit: usize) -> Fetching {
+    fn describe(&self) -> Fetching {
         Fetching {
             agents: self.receivers.len() as u64,
-            waiting_agents: self.receivers.len().saturating_sub(limit) as u64,
+            waiting_agents: self.receivers.len().saturating_sub(self.width.limit()) as u64,
             bytes: self.sent_bytes,
             bytes_per_s: self.bytes_per_s.unwrap_or(0.0) as u64,
         }
@@ -90,30 +97,11 @@ impl JobDownloads {
 }
 
 impl State {
-    fn limit(&self) -> usize {
-        self.width.as_ref().map_or(usize::MAX, Width::limit)
-    }
-
-    /// Adjusts the turns to what has been sent in the last `time`, and returns what each job is fetching.
+    /// Samples each job's downloads, and returns what it is fetching.
     fn sample(&mut self, time: Duration) -> BTreeMap<JobId, Fetching> {
-        let limit = self.limit();
-        let mut sample = Sample { time, ..Sample::default() };
-        for job in self.jobs.values_mut() {
-            sample.sent_bytes += job.sample(time);
-            sample.contender_count = sample.contender_count.max(job.receivers.len());
-            sample.download_count += job.receivers.values().map(|receiver| receiver.download_count).sum::<usize>();
-            let paused = job.receivers.values().skip(limit);
-            sample.paused_download_count += paused.map(|receiver| receiver.download_count).sum::<usize>();
-        }
+        self.jobs.values_mut().for_each(|job| job.sample(time));
         self.jobs.retain(|_, job| job.idle_time < JOB_LINGER);
-        if self.jobs.is_empty() {
-            self.width = None;
-        } else if let Some(width) = &mut self.width {
-            width.update(sample);
-        }
-        let limit = self.limit();
-        self.jobs.values().for_each(|job| job.assign_turns(limit));
-        self.jobs.iter().map(|(id, job)| (*id, job.describe(limit))).collect()
+        self.jobs.iter().map(|(id, job)| (*id, job.describe())).collect()
     }
 }
 
@@ -126,16 +114,14 @@ impl DownloadTurns {
     /// Passes on the `chunks` of a download during the turns of the tasks that the event `assigned` has leased.
     pub fn pace(&self, hub: &Hub, job: JobId, assigned: EventIndex, caller: Option<Caller>, chunks: Parts) -> Parts {
         let mut state = self.state();
-        if state.width.is_none() {
-            state.width = Some(Width::default());
+        if state.jobs.is_empty() {
             tokio::spawn(self.clone().take_samples(hub.clone()));
         }
-        let limit = state.limit();
         let downloads = state.jobs.entry(job).or_default();
         let receiver = downloads.receivers.entry(assigned).or_default();
         receiver.download_count += 1;
         let has_turn = receiver.has_turn.subscribe();
-        downloads.assign_turns(limit);
+        downloads.assign_turns();
         drop(state);
         let download = Download {
             turns: self.clone(),
@@ -221,13 +207,12 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         let mut state = self.turns.state();
-        let limit = state.limit();
         let job = state.jobs.get_mut(&self.job).expect("a job is kept while it has downloads");
         let receiver = job.receivers.get_mut(&self.assigned).expect("a receiver is kept while it has downloads");
         receiver.download_count -= 1;
         if receiver.download_count == 0 {
             job.receivers.remove(&self.assigned);
-            job.assign_turns(limit);
+            job.assign_turns();
         }
     }
 }
@@ -241,5 +226,29 @@ struct Piece {
 impl AsRef<[u8]> for Piece {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_receiver_holds_up_nobody_while_another_job_fills_the_link() {
+        let mut state = State::default();
+        for (job, receiver_count) in [(JobId(1), 10), (JobId(2), 1)] {
+            let receiver = |index| (EventIndex(index), Receiver { download_count: 1, ..Receiver::default() });
+            state.jobs.entry(job).or_default().receivers.extend((0..receiver_count).map(receiver));
+        }
+        for _ in 0..80 {
+            // The first job's first receiver takes nothing, and the second job takes whatever is left of the link.
+            let first_job_bytes = if state.jobs[&JobId(1)].width.limit() > 1 { 2_000_000 } else { 0 };
+            for (job, bytes) in state.jobs.values_mut().zip([first_job_bytes, 3_000_000 - first_job_bytes]) {
+                job.sent_bytes += bytes;
+            }
+            state.sample(SAMPLE_INTERVAL);
+        }
+        let sent_bytes = state.jobs[&JobId(1)].sent_bytes;
+        assert!(sent_bytes > 70 * 2_000_000, "the first job got {sent_bytes} bytes");
     }
 }

@@ -1,4 +1,4 @@
-//! Finds how many of a job's receivers it takes to fill the node's link.
+//! Finds how many of a job's receivers it takes to fill its share of the node's link.
 //!
 //! Nobody tells a node what its link can carry, or who limits a download. So it lets everyone download for a moment and
 //! measures the total. It then serves one receiver, and more for as long as the total stays below that.
@@ -18,12 +18,12 @@ const SLACK_SECONDS: f64 = 0.5;
 /// What a download that has been paused may still have in buffers. It takes up the link without being counted.
 const BUFFERED_BYTES: f64 = 131_072.0;
 
-/// What has happened on a node since the last sample.
+/// What has happened to a job's downloads since the last sample.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sample {
     pub time: Duration,
     pub sent_bytes: u64,
-    /// The largest number of receivers that any one job has.
+    /// The number of the job's receivers.
     pub contender_count: usize,
     pub download_count: usize,
     pub paused_download_count: usize,
@@ -62,7 +62,7 @@ impl Throughput {
 }
 
 impl Width {
-    /// Returns how many receivers of each job are served.
+    /// Returns how many receivers are served.
     pub fn limit(&self) -> usize {
         self.limit.unwrap_or(usize::MAX)
     }
