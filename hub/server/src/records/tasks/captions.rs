@@ -175,7 +175,8 @@ impl BufferedBlob<'_> {
             self.digest = Some(digest);
             let filled = self.fill(&digest, range.start);
             self.is_readable = filled.is_ok();
-            self.has_gaps |= filled.is_err_and(|fault| fault.code != FailureCode::BlobMissing);
+            self.has_gaps |=
+                filled.is_err_and(|fault| !matches!(fault.code, FailureCode::BlobMissing | FailureCode::BlobLost));
         }
         if !self.is_readable {
             return None;
