@@ -30,8 +30,9 @@ pub const SMALL_BYTES_MAX: u64 = 32 << 10;
 /// With [`Config::spares_connections`], the shared connection carries bodies of up to this size, and this many of them.
 const SPARED_BYTES_MAX: u64 = 128 << 10;
 const SPARED_BODIES_MAX: u64 = 16;
-/// It stops carrying any once it has had a backlog for this long. With packet loss, one connection is too slow.
+/// After a backlog of this length, it carries none for a while. With packet loss, one connection is too slow.
 const SPARED_BACKLOG_MAX: Duration = Duration::from_secs(2);
+const SPARED_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum numbers of pooled connections in use. Small bodies have their own, so that they never wait for large ones.
 const SMALL_CONNECTIONS_MAX: usize = 32;
 pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
@@ -65,6 +66,7 @@ pub struct Link {
 struct Observations {
     /// When the shared connection was last found without a body.
     shared_idle_at: Option<Instant>,
+    shared_behind_at: Option<Instant>,
     delay: Option<Duration>,
     delay_set_at: Option<Instant>,
     bandwidth: Option<u64>,
@@ -151,11 +153,10 @@ impl Link {
         large_connections: &'l Semaphore,
     ) -> (&'l reqwest::Client, SemaphorePermit<'l>) {
         let is_small = bytes <= SMALL_BYTES_MAX;
-        if self.spares_connections && self.has_lasting_backlog() {
-            self.shared_bytes.close();
-        }
+        let is_shared_too_slow = self.spares_connections && self.has_fallen_behind();
         // Small bodies use the shared connection while it has room for their bytes.
         if bytes <= self.shared_body_bytes_max
+            && !is_shared_too_slow
             && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32)
         {
             return (&self.shared, permit);
@@ -164,13 +165,16 @@ impl Link {
         (&self.pool, connections.acquire().await.expect("the semaphore is never closed"))
     }
 
-    /// Returns whether the shared connection has been carrying bodies for longer than [`SPARED_BACKLOG_MAX`].
-    fn has_lasting_backlog(&self) -> bool {
+    /// Returns whether the shared connection has lately been busy for longer than [`SPARED_BACKLOG_MAX`].
+    fn has_fallen_behind(&self) -> bool {
         let mut observations = self.observations();
         if self.shared_bytes.available_permits() as u64 == SPARED_BYTES_MAX * SPARED_BODIES_MAX {
             observations.shared_idle_at = Some(Instant::now());
         }
-        observations.shared_idle_at.is_some_and(|at| at.elapsed() > SPARED_BACKLOG_MAX)
+        if observations.shared_idle_at.is_some_and(|at| at.elapsed() > SPARED_BACKLOG_MAX) {
+            observations.shared_behind_at = Some(Instant::now());
+        }
+        observations.shared_behind_at.is_some_and(|at| at.elapsed() < SPARED_PAUSE)
     }
 
     /// Returns the time of the quickest recent response.
@@ -262,6 +266,9 @@ mod tests {
         assert!(burst.iter().all(is_shared), "idle time is no backlog");
         tokio::time::advance(2 * SPARED_BACKLOG_MAX).await;
         assert!(!is_shared(&download().await), "the burst is still in progress");
+        drop(burst);
+        tokio::time::advance(SPARED_PAUSE).await;
+        assert!(is_shared(&download().await), "the pause is over");
     }
 
     #[test]
