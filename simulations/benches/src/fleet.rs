@@ -171,7 +171,7 @@ pub async fn run(options: &Rehearsal, dir: &Path) -> Result<Value> {
 
     std::fs::write(dir.join("fleet.forge"), &export).context("writing the export")?;
     let head = verified(&export).with_context(|| format!("after {metrics}"))?.world.head;
-    let audit = Audit::of(&export, &workload, &arrivals.killed())?;
+    let audit = Audit::of(&export, &workload, &arrivals.departed())?;
     metrics["events_per_task"] = per_task(head.events).into();
     metrics["batches_per_task"] = per_task(head.batches).into();
     metrics["log_bytes_per_task"] = per_task(export.len() as u64).into();

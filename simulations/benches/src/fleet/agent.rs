@@ -44,7 +44,7 @@ pub struct Arrivals {
     token: Token,
     offer: Capabilities,
     workload: Arc<Workload>,
-    killed: Mutex<BTreeMap<AgentId, Timestamp>>,
+    departed: Mutex<BTreeMap<AgentId, Timestamp>>,
 }
 
 impl Arrivals {
@@ -58,12 +58,12 @@ impl Arrivals {
             commands: CommandConsent { projects: vec![project.to_string()], ..CommandConsent::default() },
             ..Capabilities::default()
         };
-        Arrivals { token, offer, workload, killed: Mutex::default() }
+        Arrivals { token, offer, workload, departed: Mutex::default() }
     }
 
-    /// Returns the agents that have stopped or crashed, and when they did.
-    pub fn killed(&self) -> MutexGuard<'_, BTreeMap<AgentId, Timestamp>> {
-        self.killed.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the agents that have left, stopped or crashed, and when they did.
+    pub fn departed(&self) -> MutexGuard<'_, BTreeMap<AgentId, Timestamp>> {
+        self.departed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts an agent after `delay`, and replaces it whenever it leaves. `seat` is its position in the fleet. Returns
@@ -107,7 +107,11 @@ impl Arrivals {
                     () = self.inflict(faults, id, &connection, &orders) => return Ok(()),
                 };
                 match end {
-                    End::Left => return Ok(()),
+                    // The hub may have assigned it tasks that never arrived, because it was already leaving.
+                    End::Left => {
+                        self.departed().insert(id, now());
+                        return Ok(());
+                    }
                     End::Chain(_) | End::Removed(_) | End::Closed { code: CloseCode::Unknown, .. } => {
                         bail!("{id} cannot go on: {end}")
                     }
@@ -118,7 +122,7 @@ impl Arrivals {
         }
     }
 
-    /// Makes the `faults` happen when they are due. Returns once one has killed the agent.
+    /// Makes the `faults` happen when they are due. Returns once one has ended the agent.
     async fn inflict(
         &self,
         faults: &mut Vec<(Instant, Fault)>,
@@ -133,11 +137,11 @@ impl Arrivals {
                 orders.send_replace(Order::Drain);
                 continue;
             }
-            let now = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+            let inflicted_at = now();
             let code = if fault == Fault::Stop { CloseCode::GoingAway } else { CloseCode::Done };
             connection.close(code.number().into(), code.phrase().as_bytes());
             if fault != Fault::Disconnect {
-                self.killed().insert(agent, now);
+                self.departed().insert(agent, inflicted_at);
                 return;
             }
         }
@@ -169,6 +173,10 @@ impl Arrivals {
     fn any_hub(&self) -> &HubAddress {
         &self.token.hubs[rand::random_range(0..self.token.hubs.len())]
     }
+}
+
+fn now() -> Timestamp {
+    Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64)
 }
 
 async fn pause() {

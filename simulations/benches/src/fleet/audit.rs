@@ -22,17 +22,17 @@ pub struct Audit {
     held_peak: u64,
     enrolments: u64,
     sessions: u64,
-    killed: usize,
+    departed: usize,
     overhead_ms_p50: u64,
     overhead_ms_p99: u64,
     tasks_per_s: u64,
 }
 
 impl Audit {
-    /// Reads an exported log. A task may be repeated only if its agent had been `killed`, or the scheduler moved it.
-    pub fn of(export: &[u8], workload: &Workload, killed: &BTreeMap<AgentId, Timestamp>) -> Result<Audit> {
+    /// Reads an exported log. A task may be repeated only if its agent had `departed`, or the scheduler moved it.
+    pub fn of(export: &[u8], workload: &Workload, departed: &BTreeMap<AgentId, Timestamp>) -> Result<Audit> {
         let stopped = workload.stopped_count.load(Relaxed);
-        let mut audit = Audit { stopped, killed: killed.len(), ..Audit::default() };
+        let mut audit = Audit { stopped, departed: departed.len(), ..Audit::default() };
         let mut assignments = BTreeMap::<(ShardIndex, AttemptNumber), (AgentId, Timestamp)>::new();
         let mut has_result = vec![false; workload.task_count];
         let mut held_count = 0;
@@ -67,8 +67,10 @@ impl Audit {
                             let had_result = std::mem::take(&mut has_result[task as usize]);
                             held_count -= u64::from(!had_result);
                             let (agent, _) = assignments[&(task, e.attempt)];
-                            let was_killed = killed.get(&agent).is_some_and(|at| *at <= batch.at.after(BATCH_TIME_MAX));
-                            audit.repeated_without_cause += u64::from(!was_killed && e.reason != RequeueReason::Moved);
+                            let had_departed =
+                                departed.get(&agent).is_some_and(|at| *at <= batch.at.after(BATCH_TIME_MAX));
+                            audit.repeated_without_cause +=
+                                u64::from(!had_departed && e.reason != RequeueReason::Moved);
                         }
                     }
                     _ => {}
