@@ -40,18 +40,19 @@ def start(stack, *hosts):
 
 def tasks(stack):
     """Compares the throughput of an agent with four CPUs nearby, far away, and far away with packet loss."""
-    hub, agent = Host("tasks-hub"), Host("tasks-agent")
+    # The agent starts far away, because a connection whose round trip grows takes that for a queue.
+    hub, agent = Host("tasks-hub"), Host("tasks-agent", rtt=RTT_MS)
     cluster = start(stack, hub)
     cluster.add_agent(agent.name, cpus=4)
-    for count, task_s, size in (600, 0.2, 10_000), (60, 2, 100_000):
-        walls = []
-        for agent.rtt, agent.loss in (0, 0), (RTT_MS, 0), (RTT_MS, 0.01):
+    walls_by_job = {(600, 0.2, 10_000): [], (60, 2, 100_000): []}
+    for agent.rtt, agent.loss in (RTT_MS, 0), (RTT_MS, 0.01), (0, 0):
+        for (count, task_s, size), walls in walls_by_job.items():
             for task in range(count):
                 random_file(f"in{count}/{task}", size)
             script = f'cp "$0" out; exec sleep {task_s}'
             run = hub.forge("run", "--each", f"f=@in{count}/*", "--output", "out", "--", "sh", "-c", script, "{f}", timeout=600)
             walls.append(seconds(run))
-        near, far, lossy = walls
+    for (count, task_s, size), (far, lossy, near) in walls_by_job.items():
         report(bench="tasks", count=count, task_s=task_s, bytes=size, near_s=near, far_share=near / far, lossy_share=near / lossy)
 
 
