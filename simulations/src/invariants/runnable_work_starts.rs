@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 const DELAY_MAX: DurationMs = DurationMs(250);
 /// The number of untouched shards that are checked in each job. This covers the jobs whose tasks differ in size.
 const UNTOUCHED_CHECKED_MAX: usize = 10;
+/// A job with fewer running tasks has twice the window of starts.
+const SMALL_JOB_TASKS: usize = 64;
 
 #[derive(Default)]
 pub struct RunnableWorkStarts {
@@ -59,13 +61,15 @@ impl Invariant for RunnableWorkStarts {
 /// Returns each job's untouched shards and its retries, unless they are paused, capped, paced, backing off or unfunded.
 fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     let mut runnable = Vec::new();
-    let is_window_full = super::starts_are_paced::starting_count(world, |_| true) >= world.scheduler.start_window();
+    let starting_count = super::starts_are_paced::starting_count(world, |_| true);
     for (id, work) in world.scheduler.all_work() {
         let job = &world.jobs[id];
         if job.is_held_back() || job.is_starved() || job.concurrency_room() == Some(0) {
             continue;
         }
-        if job.has_tasks() && is_window_full {
+        let is_small = job.running_count() < world.scheduler.search_limit(SMALL_JOB_TASKS) as u64;
+        let window = if is_small { 2 * world.scheduler.start_window() } else { world.scheduler.start_window() };
+        if job.has_tasks() && starting_count >= window {
             continue;
         }
         let retries =
