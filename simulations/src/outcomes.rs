@@ -27,6 +27,8 @@ pub(crate) struct Tasks {
     pub tested_agents: BTreeSet<AgentId>,
     /// The agent on which each task has succeeded.
     pub authors: BTreeMap<ShardIndex, AgentId>,
+    /// The agents that have saved a checkpoint of each task.
+    pub checkpoint_authors: BTreeSet<(ShardIndex, AgentId)>,
     retries: u64,
     /// The agent of each task's latest failure.
     last_failed_by: BTreeMap<ShardIndex, AgentId>,
@@ -131,6 +133,8 @@ impl Tasks {
                     match e.reason {
                         RequeueReason::Probed => self.tested_agents.extend(self.last_failed_by.get(&task)),
                         RequeueReason::TaskFailed if !(1..=self.retries).contains(&count) => return Err(task),
+                        // The project's storage was full, which is not the task's failure.
+                        RequeueReason::OverQuota => drop(self.failure_counts.insert(task, count.saturating_sub(1))),
                         _ => {}
                     }
                 }
@@ -158,7 +162,11 @@ impl Tasks {
                 self.authors.insert(task, agent);
                 self.end(task, End::Succeeded)
             }
-            Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),
+            Outcome::Interrupted => Ok(()),
+            Outcome::Checkpointed(_) => {
+                self.checkpoint_authors.insert((task, agent));
+                Ok(())
+            }
             _ => {
                 *self.failure_counts.entry(task).or_default() += 1;
                 if let Some(earlier) = self.last_failed_by.insert(task, agent)

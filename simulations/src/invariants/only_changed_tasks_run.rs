@@ -75,7 +75,10 @@ impl Invariant for OnlyChangedTasksRun {
                     let tasks = &self.outcomes.jobs[earlier];
                     let succeeded = tasks.with(End::Succeeded).filter(|task| {
                         let is_marked = self.marked.get(&(*earlier, *task)).is_some_and(|verdict| verdict.0 < e.job.0);
-                        let is_suspect = tasks.authors.get(task).is_some_and(|agent| self.suspects.contains(agent));
+                        let is_suspect = self.suspects.iter().any(|agent| {
+                            tasks.authors.get(task) == Some(agent)
+                                || tasks.checkpoint_authors.contains(&(*task, *agent))
+                        });
                         !is_marked && (!is_suspect || found.contains(&(task + shift, *task)))
                     });
                     let expected =

@@ -1,9 +1,9 @@
 //! Only a finished job retires, no later event changes it, and the state no longer mentions it.
 //!
 //! The state is searched as text, so that an index which is added later is covered too. There are four exceptions:
-//! a retired job holds its output blobs until it is deleted, an unfinished job names its dependencies, an agent's
-//! chain keeps even its rejected results until the agent has signed them, and operators see the last few jobs that have
-//! set an agent aside.
+//! a retired job's output blobs are counted under its ID until it and the jobs that reuse it are deleted, an unfinished
+//! job names its dependencies, an agent's chain keeps even its rejected results until the agent has signed them, and
+//! operators see the last few jobs that have set an agent aside.
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
@@ -72,7 +72,9 @@ impl RetiredJobsLeaveNoTrace {
         let mut snapshot = Vec::new();
         committed::encode(world, &mut snapshot).map_err(|error| error.to_string())?;
         let mut world = committed::decode(&mut snapshot.as_slice()).map_err(|error| error.to_string())?;
-        let tenants = format!("{:?}", std::mem::take(&mut world.tenants));
+        let tenants = std::mem::take(&mut world.tenants);
+        let exists = |id: JobId| self.0.jobs.get(&id).is_some_and(|job| job.deleted.is_none());
+        let has_blobs = |id: JobId| exists(id) || tenants.blobs().of_tasks().holders(id).any(exists);
         let chains = format!("{:?}", world.aggregation.chains());
         let mut rest = format!("{world:?}").replace(&chains, "");
         for (agent, _) in world.agents.iter() {
@@ -80,11 +82,11 @@ impl RetiredJobsLeaveNoTrace {
         }
         let unfinished = self.0.jobs.values().filter(|job| job.end.is_none());
         let dependencies = Vec::from_iter(unfinished.flat_map(|job| &job.submitted.after).map(|after| after.job));
-        for (text, may_have_retired) in [(rest, false), (tenants, true)] {
+        for (text, may_have_retired) in [(rest, false), (format!("{tenants:?}"), true)] {
             for (at, id) in job_ids(&text) {
                 let Some(job) = self.0.jobs.get(&id) else { continue };
                 let before = |bytes: usize| &text[text.floor_char_boundary(at.saturating_sub(bytes))..at];
-                let is_exempt = may_have_retired && job.deleted.is_none()
+                let is_exempt = may_have_retired && has_blobs(id)
                     || dependencies.contains(&id)
                     || RETRY_SOURCES.iter().any(|source| text[..at].ends_with(source))
                     || FIXED_SIZE_FIELDS.iter().any(|field| before(FIELD_BYTES_MAX).contains(field));
