@@ -12,8 +12,8 @@ from scenario import CALL_OPTIONS
 OPTIONS = CALL_OPTIONS | {"volumes": "shared:rw"}
 
 
-def wait_for_event(event):
-    while not os.path.exists(os.path.join("shared", event)):
+def wait_for_event(event, folder="shared"):
+    while not os.path.exists(os.path.join(folder, event)):
         time.sleep(0.3)
 
 
@@ -48,7 +48,7 @@ def run_executor(hub):
     argument = os.urandom(2 << 20)
     with hub.options(name="executor", regions="a2", **OPTIONS).executor(3) as pool:
         futures = [pool.submit(call, "executor-0", "repaired"), pool.submit(call, "executor-1", "struck")]
-        wait_for_event("struck")
+        wait_for_event("struck", "../shared")
         futures.append(pool.submit(call, "executor-2", "struck", argument))
     values = [future.result() for future in futures]
     assert [name for name, _ in values] == ["executor-0", "executor-1", "executor-2"], values

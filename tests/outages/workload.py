@@ -145,7 +145,9 @@ class Workload:
         self._spawn(name, [], [FORGE, *line.split(), *options])
 
     def _start_python(self, name, tasks):
-        self._spawn(name, tasks, [sys.executable, HERE / "clients.py", name])
+        # A client sends its folder along, and the shim would hold up any upload that lists its markers.
+        Path(name).mkdir()
+        self._spawn(name, tasks, ["env", f"--chdir={name}", sys.executable, HERE / "clients.py", name])
 
     def _start_snakemake(self):
         Path("workflow").mkdir()
