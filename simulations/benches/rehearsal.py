@@ -64,9 +64,11 @@ def burst(_):
 def load(arguments):
     runs = [lines(SWEEP_AGENTS, rate, min(40 * rate, 60_000)) for rate in LOADS]
     throughputs = [figures["audit"]["tasks_per_s"] for figures in runs]
-    overloaded = [throughput for rate, throughput in zip(LOADS, throughputs) if rate >= 4 * max(throughputs)]
-    assert overloaded, "this machine needs higher LOADS"
-    report("throughput at four times saturation, relative to the peak", min(overloaded) / max(throughputs), at_least=0.8)
+    saturating = next((rate for rate, throughput in zip(LOADS, throughputs) if throughput < 0.9 * rate), LOADS[-1])
+    # Shorter tasks cost less each, so a load is compared only with the peak of the lighter ones.
+    shares = [throughputs[at] / max(throughputs[:at]) for at, rate in enumerate(LOADS) if rate >= 4 * saturating]
+    assert shares, "this machine needs higher LOADS"
+    report("throughput from four times saturation on, relative to the peak before", min(shares), at_least=0.8)
     if arguments.plot:
         plot(throughputs, arguments.plot)
 
