@@ -76,7 +76,7 @@ impl ManualAgent {
     /// Signs the hash chain up to and including an acknowledged result.
     pub async fn sign(&mut self, lease: LeaseId, digest: &Digest) {
         let (upto, before) = self.chain;
-        self.chain = (upto + 1, signing::extend(&before, lease, digest));
+        self.chain = (upto + 1, signing::extend(&before, lease, digest, None));
         let (upto, head) = self.chain;
         let signature = self.key.sign(&signing::message(self.agent, upto, &head));
         let message = AgentToHub::SignResults(Signature { upto, head, signature });
@@ -100,14 +100,15 @@ impl ManualAgent {
         let (send, mut recv) = opened.expect("the session is up");
         let mut assembler = Assembler::new();
         match next(&mut recv, &mut assembler).await {
-            HubToAgent::Assign(assign) => Attempt { assign, send, recv, assembler },
+            HubToAgent::Question { assign, .. } => Attempt { assign, send, recv, assembler },
             other => panic!("expected an assignment, got {other:?}"),
         }
     }
 }
 
 impl Attempt {
-    /// Computes the shard and returns the result's digest and the encoded message.
+    /// Computes the shard and returns the result's digest and the encoded message. Like those of release 0.2, it names
+    /// no question.
     pub fn result(&self) -> (Digest, Vec<u8>) {
         let Assign { kind, adapter_version, payload, .. } = &self.assign;
         let registry = Registry::standard();

@@ -4,6 +4,7 @@ mod attempts;
 mod cluster;
 mod determinism;
 mod durability;
+mod forgeries;
 mod long_shards;
 mod mixed_agents;
 mod outages;

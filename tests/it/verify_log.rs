@@ -67,7 +67,7 @@ async fn record_log() -> (Vec<u8>, String) {
 }
 
 /// Decodes the header and batches of a log.
-fn batches(log: &[u8]) -> (Header, Vec<EventBatch>) {
+pub fn batches(log: &[u8]) -> (Header, Vec<EventBatch>) {
     let mut reader = Reader::new(log).expect("an export is an archive");
     let header = reader.header.clone();
     let mut batches = Vec::new();
@@ -78,7 +78,7 @@ fn batches(log: &[u8]) -> (Header, Vec<EventBatch>) {
 }
 
 /// Encodes batches as a log, recomputing all lengths, checksums and hashes.
-fn forged(mut header: Header, batches: Vec<EventBatch>) -> Vec<u8> {
+pub fn forged(mut header: Header, batches: Vec<EventBatch>) -> Vec<u8> {
     let mut frames = Vec::new();
     let mut head = header.before;
     for (at, mut batch) in batches.into_iter().enumerate() {

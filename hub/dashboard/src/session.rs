@@ -54,6 +54,11 @@ impl Session {
         self.key.provider.is_some()
     }
 
+    /// Returns whether to offer receipts. They describe the present, and an exported log has no key to sign them.
+    pub fn has_receipts(&self) -> bool {
+        self.past.is_none()
+    }
+
     /// Returns whether to offer actions that need a permission. Past states are read-only.
     pub fn may_change(&self, permission: Permission) -> bool {
         self.past.is_none() && self.may(permission)

@@ -28,6 +28,7 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
         hub = lab.enter_context(Client())
         spoilt = hub.kinds.monte_carlo("expr", expression="z0", samples=4000, shard_cells=1000, hist=[-1, 0, 1]).wait()
         assert "recalled" not in lab.sh(f"forge job result {spoilt.id} 2>&1")
+        before = spoilt.save_receipt("before.json")
 
         start_agent("honest", "--anchor")
         hub.kinds.monte_carlo("expr", expression="z0", samples=100_000, shard_cells=1000).wait()
@@ -44,3 +45,7 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
             hub.job(spoilt.id).result()
         with pytest.warns(ForgeWarning, match="was recalled"):
             hub.job(spoilt.id).save("saved")
+
+        assert lab.json(f"audit receipt {before}")["job"]["recall"] is None
+        assert "have been recalled" in lab.sh(f"forge job receipt {spoilt.id} after.json 2>&1")
+        assert "✗ recalled" in lab.forge("audit receipt after.json -o table")

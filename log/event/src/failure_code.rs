@@ -115,6 +115,7 @@ failure_codes! {
     "Work on the hub" {
         BadInput = "bad_input": "The files of an earlier job cannot be used",
         DigestMismatch = "digest_mismatch": "A result does not match its digest",
+        QuestionMismatch = "question_mismatch": "A result answers other work than its agent was given",
         EffectCrashed = "effect_crashed": "A node died repeatedly during the work",
         EffectPanicked = "effect_panicked": "The work hit a bug in the hub",
         EffectTimeout = "effect_timeout": "The work exceeded the hub's time limit",

@@ -36,6 +36,8 @@ pub struct ResultRun {
     pub bytes: u64,
     /// Set if the result had an attachment, and has passed its checks.
     pub place: Option<Place>,
+    /// The digest of the [question](crate::signing::Question) that the agent has answered, unless it has release 0.2.
+    pub question: Option<Digest>,
 }
 
 /// Results from one agent for one job that share an attempt number and a check outcome.

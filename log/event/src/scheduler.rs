@@ -199,6 +199,8 @@ pub struct CheckpointReceived {
     pub digest: Digest,
     pub inline: Vec<u8>,
     pub checks: Checks,
+    /// See [`ResultRun::question`](crate::ResultRun::question).
+    pub question: Option<Digest>,
     /// Ed25519 signature of [`crate::signing::checkpoint_message`], in two halves.
     pub signature: [[u8; 32]; 2],
 }

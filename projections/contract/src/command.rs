@@ -20,6 +20,7 @@ pub struct Delivery {
     pub inline: Option<Vec<u8>>,
     pub checks: Checks,
     pub place: Option<Place>,
+    pub question: Option<Digest>,
 }
 
 /// A request to change the state. Nodes send commands to the leader, which turns them into facts or rejects them.

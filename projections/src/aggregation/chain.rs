@@ -207,7 +207,7 @@ impl ResultChains {
             };
             for shard in shards.by_ref().take(run.count as usize) {
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                chain.head = signing::extend(&chain.head, lease, &run.digest);
+                chain.head = signing::extend(&chain.head, lease, &run.digest, run.question);
                 chain.unsigned.push_back(UnsignedResult {
                     lease,
                     digest: run.digest,

@@ -402,6 +402,7 @@ impl Jobs {
         self.set_deadline_indexed(id, false);
         self.with_failed_tasks.remove(&id);
         self.resolve_dependencies(id, state, now);
+        self.notes.ended.push(id);
         self.update(id, |job| {
             job.state = state;
             job.ended = Some(now.index);
@@ -415,6 +416,11 @@ impl Jobs {
             }
             job.error = error;
         });
+    }
+
+    /// See [`Job::record_ending`].
+    pub(crate) fn record_ending(&mut self, id: JobId, head: forge_event::Head) {
+        self.job_mut(id).record_ending(head);
     }
 
     pub(crate) fn set_retire_after(&mut self, delay: Option<DurationMs>) {

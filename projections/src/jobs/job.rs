@@ -10,8 +10,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, JobChange, JobId, JobLimit,
-    JobSubmitted, NodeId, ProjectId, RequestOrigin, Reuse, ShardIndex, Timestamp, TransferId, Verify,
+    AgentId, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, Head, JobChange, JobId,
+    JobLimit, JobSubmitted, NodeId, ProjectId, RequestOrigin, Reuse, ShardIndex, Timestamp, TransferId, Verify,
 };
 use serde::{Deserialize, Serialize};
 
@@ -55,6 +55,15 @@ pub struct JobResult {
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
+/// Where a job ended in the log, and what it had cost by then. A receipt states this even after the log is pruned.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Ending {
+    /// The head after the batch that finished the job.
+    pub head: Head,
+    /// Later batches may still charge for stopped attempts, or void unsigned results.
+    pub charged: Credits,
+}
+
 /// Whether a job is waiting for room in its project's blob quota.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct QuotaWait {
@@ -94,6 +103,9 @@ pub struct Job {
     /// The event that finished the job.
     pub ended: Option<EventIndex>,
     pub ended_at: Option<Timestamp>,
+    /// Set once the batch that finished the job is complete, unless an earlier cluster format wrote that.
+    #[serde(default)]
+    pub ending: Option<Arc<Ending>>,
     pub state: JobState,
     /// The event that paused the job, while it is unfinished and paused.
     pub paused: Option<EventIndex>,
@@ -148,6 +160,11 @@ impl Job {
     /// Returns the project that the job belongs to.
     pub fn project(&self) -> ProjectId {
         self.submitted.project
+    }
+
+    /// Notes that the batch which has finished the job leads to `head`.
+    pub(crate) fn record_ending(&mut self, head: Head) {
+        self.ending = Some(Arc::new(Ending { head, charged: Credits(self.charged) }));
     }
 
     /// Applies a client's changes, which the event `index` has recorded.

@@ -22,7 +22,7 @@ pub(crate) use bound_stage::BoundStage;
 pub use dependencies::Dependencies;
 pub use excluded::ExcludedAgent;
 pub use execution::{Execution, TaskCounts, Tasks};
-pub use job::{Hold, Job, JobResult, JobState, QuotaWait, RunningEffect};
+pub use job::{Ending, Hold, Job, JobResult, JobState, QuotaWait, RunningEffect};
 pub use lineage::{Contributions, Lineage};
 pub(crate) use progress::Progress;
 pub use reused::Reused;

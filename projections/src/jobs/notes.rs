@@ -17,6 +17,7 @@ pub(crate) struct PendingFailure {
 pub(super) struct Notes {
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
+    pub ended: Vec<JobId>,
     escrows_to_review: Vec<JobId>,
     pub deleted: BTreeMap<JobId, EventIndex>,
     cancel_requests: Vec<(EventIndex, JobCancelRequested)>,
@@ -36,6 +37,11 @@ impl Jobs {
     /// Returns the jobs whose result documents have arrived in this batch.
     pub(crate) fn newly_reduced(&self) -> &[JobId] {
         &self.notes.reduced
+    }
+
+    /// Returns the jobs that this batch has finished, and forgets them.
+    pub(crate) fn take_ended(&mut self) -> Vec<JobId> {
+        core::mem::take(&mut self.notes.ended)
     }
 
     /// Notes that the escrow of an admitted job with tasks may have to be adjusted.

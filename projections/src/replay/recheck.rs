@@ -3,6 +3,7 @@
 use super::report::{FaultCode, Report};
 use super::verifier::Options;
 use crate::adapter::Adapters;
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use forge_event::{
     AgentId, AgentKeyReplaced, CheckpointReceived, Digest, Event, JobReduced, LeaseId, ResultReceived, ResultsSigned,
@@ -12,24 +13,54 @@ use forge_event::{
 /// The outcome of rechecking a fact.
 type Checked = Result<(), (FaultCode, String)>;
 
+/// The replayed results that no signature covers yet, by agent and position. Each says whether it names its question.
+pub(super) type UnsignedResults = BTreeMap<(AgentId, u64), bool>;
+
 /// Rechecks facts against the state in `report`, and counts the checks there.
 pub(super) struct Rechecker<'a> {
     pub adapters: &'a dyn Adapters,
     pub options: Options<'a>,
     pub report: &'a mut Report,
+    pub unsigned: &'a mut UnsignedResults,
 }
 
 impl Rechecker<'_> {
     /// Rechecks what was computed outside the state machine, as far as the log allows.
     pub fn recheck(&mut self, event: &Event) -> Checked {
         match event {
-            Event::ResultReceived(e) if self.options.recheck => self.recheck_results(e),
+            Event::ResultReceived(e) => {
+                self.check_questions(e)?;
+                if self.options.recheck { self.recheck_results(e) } else { Ok(()) }
+            }
             Event::JobReduced(e) if self.options.recheck => self.recheck_document(e),
             Event::CheckpointReceived(e) => self.recheck_checkpoint(e),
             Event::ResultsSigned(e) => self.check_results_signature(e),
             Event::AgentKeyReplaced(e) => self.check_new_key(e),
             _ => Ok(()),
         }
+    }
+
+    /// Checks that delivered results answer the work that the log has assigned, and notes that they await a signature.
+    fn check_questions(&mut self, e: &ResultReceived) -> Checked {
+        let questions = e.results.iter().flat_map(|run| core::iter::repeat_n(run.question, run.count as usize));
+        for ((shard, question), position) in e.shards.iter().zip(questions).zip(e.position..) {
+            self.check_question(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }, question)?;
+            self.unsigned.insert((e.agent, position), question.is_some());
+        }
+        Ok(())
+    }
+
+    fn check_question(&self, agent: AgentId, lease: LeaseId, answered: Option<Digest>) -> Checked {
+        let world = &self.report.world;
+        // The question of an ended lease may have left the state. Nothing rests on its answer, which is rejected.
+        if answered.is_none() || !world.scheduler.leases().holds(agent, lease) {
+            return Ok(());
+        }
+        if world.question(lease, self.adapters).is_some_and(|asked| answered != Some(asked)) {
+            let detail = alloc::format!("{agent} was given other work for {lease} than the log says");
+            return Err((FaultCode::QuestionDiffers, detail));
+        }
+        Ok(())
     }
 
     /// Validates delivered results again, and compares the outcome with the recorded checks.
@@ -107,6 +138,7 @@ impl Rechecker<'_> {
     /// Verifies a checkpoint's signature and, if results are rechecked, validates it again.
     fn recheck_checkpoint(&mut self, e: &CheckpointReceived) -> Checked {
         let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
+        self.check_question(e.agent, lease, e.question)?;
         if self.options.recheck {
             let part = self.report.world.checkpoint_part(lease, e.cells, self.adapters);
             let checks = part.map(|part| part.check(&e.inline));
@@ -116,11 +148,18 @@ impl Rechecker<'_> {
             }
             self.report.rechecked += 1;
         }
-        let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest);
+        let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest, e.question);
+        self.report.untied_signatures += u64::from(e.question.is_none());
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
     }
 
     fn check_results_signature(&mut self, e: &ResultsSigned) -> Checked {
+        let mut is_tied = true;
+        for position in self.report.world.aggregation.chains()[e.agent].signed + 1..=e.upto {
+            // A result is missing here if it precedes the batches that this build has derived.
+            is_tied &= self.unsigned.remove(&(e.agent, position)) == Some(true);
+        }
+        self.report.untied_signatures += u64::from(!is_tied);
         let message = signing::message(e.agent, e.upto, &e.head);
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("its results up to {}", e.upto))
     }

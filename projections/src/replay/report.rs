@@ -28,10 +28,14 @@ forge_event::named! {
         DecisionDiffers = "decision_differs",
         /// A result's recorded checks or a job's document differ from what the adapter computes.
         ResultDiffers = "result_differs",
+        /// An agent has answered other work than the log has assigned to it.
+        QuestionDiffers = "question_differs",
         /// A signature is invalid.
         BadSignature = "bad_signature",
         /// The log does not contain the head that the auditor expects.
         HeadMissing = "head_missing",
+        /// The log contains a receipt's head, but not what the receipt states.
+        ReceiptDiffers = "receipt_differs",
         /// A file's snapshot is not the state that the files before it lead to.
         SnapshotDiffers = "snapshot_differs",
         /// The accounts do not sum to zero.
@@ -72,6 +76,8 @@ pub struct Report {
     pub upgrades: Vec<CheckedUpgrade>,
     /// The head before the first batch. Unless it is the empty head, the state at that point came from a snapshot.
     pub start: Head,
+    /// The first `state.rooted` event, which confirms the snapshot that the replay has started from.
+    pub first_rooted: Option<EventIndex>,
     /// The result digests of the jobs that retired during the replay, or `None` if they were not kept.
     pub retired_results: Option<BTreeMap<JobId, Digest>>,
     /// The log time of the first batch.
@@ -80,6 +86,8 @@ pub struct Report {
     pub last_at: Timestamp,
     /// The last event that the expected head covers, once that head has been found.
     pub expected_head_at: Option<EventIndex>,
+    /// The state at the expected head, if that has this build's cluster format.
+    pub expected_state: Option<World>,
     /// The number of decisions that were derived again and matched.
     pub rederived: u64,
     /// The number of results that were validated again.
@@ -90,6 +98,10 @@ pub struct Report {
     pub not_recomputed: u64,
     /// The number of signatures that were verified.
     pub signatures: u64,
+    /// How many of those cover an answer that could not be tied to its question.
+    pub untied_signatures: u64,
+    /// The number of results that no signature covers.
+    pub unsigned_results: u64,
     pub fault: Option<Fault>,
 }
 
@@ -97,6 +109,12 @@ impl Report {
     /// Returns whether no fault has been found.
     pub fn is_ok(&self) -> bool {
         self.fault.is_none()
+    }
+
+    /// Returns whether the state after event `index` follows from the hash chain alone, rather than from a snapshot
+    /// that nothing has confirmed by then.
+    pub fn is_state_proven_at(&self, index: EventIndex) -> bool {
+        self.start.events == 0 || self.first_rooted.is_some_and(|rooted| rooted <= index)
     }
 
     /// Returns the releases that have to verify the batches that this build could not derive again.
@@ -149,6 +167,8 @@ impl Report {
             documents_refinished: self.recomputed,
             documents_unchecked: self.not_recomputed,
             signatures_checked: self.signatures,
+            signatures_untied: self.untied_signatures,
+            results_unsigned: self.unsigned_results,
             ranges: &self.ranges,
             upgrades: &self.upgrades,
         });
@@ -200,6 +220,8 @@ struct Verified<'r> {
     documents_refinished: u64,
     documents_unchecked: u64,
     signatures_checked: u64,
+    signatures_untied: u64,
+    results_unsigned: u64,
     ranges: &'r [CheckedRange],
     upgrades: &'r [CheckedUpgrade],
 }

@@ -1,7 +1,7 @@
 //! Replays an archive batch by batch. It stops at the first fault, since the state after that is meaningless.
 
 use super::coverage::{Check, CheckedRange, CheckedUpgrade};
-use super::recheck::Rechecker;
+use super::recheck::{Rechecker, UnsignedResults};
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
 use crate::rules::{Agenda, Incompatible, RecordedBatch, check_compatible};
@@ -77,6 +77,7 @@ pub struct Verifier<'a> {
     offset: usize,
     /// How far the files have repeated earlier batches, while they have yet to reach the verified head.
     overlap: Option<Head>,
+    unsigned: UnsignedResults,
     report: Report,
 }
 
@@ -123,6 +124,7 @@ impl<'a> Verifier<'a> {
             format: None,
             offset: 0,
             overlap: None,
+            unsigned: UnsignedResults::new(),
             report: Report::default(),
         }
     }
@@ -182,6 +184,7 @@ impl<'a> Verifier<'a> {
             self.offset = 0;
             self.fail((FaultCode::HeadMissing, None, detail));
         }
+        self.report.unsigned_results = self.unsigned.len() as u64;
         self.report
     }
 
@@ -342,6 +345,9 @@ impl<'a> Verifier<'a> {
         report.last_at = step.header.at;
         if self.expected_head == Some(step.head.digest) {
             report.expected_head_at = Some(EventIndex(step.head.events));
+            if check != Check::Hashed {
+                report.expected_state = Some(report.world.clone());
+            }
         }
         Ok(())
     }
@@ -358,6 +364,10 @@ impl<'a> Verifier<'a> {
         } else {
             let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
             self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
+        }
+        if self.report.first_rooted.is_none() {
+            let rooted = batch.events().find(|(_, event)| matches!(event, Event::StateRooted(_)));
+            self.report.first_rooted = rooted.map(|(index, _)| index);
         }
         // If the report collects results, save those of the jobs that this batch has retired from the state.
         let Some(results) = &mut self.report.retired_results else { return Ok(()) };
@@ -379,7 +389,12 @@ impl<'a> Verifier<'a> {
         for ((index, _), (fact, bytes)) in batch.events().zip(encoded_facts) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);
             admitted.map_err(|rejection| (FaultCode::FactRejected, Some(index), rejection.to_string()))?;
-            let mut rechecker = Rechecker { adapters: self.adapters, options: self.options, report: &mut self.report };
+            let mut rechecker = Rechecker {
+                adapters: self.adapters,
+                options: self.options,
+                report: &mut self.report,
+                unsigned: &mut self.unsigned,
+            };
             rechecker.recheck(&fact.event).map_err(|(code, detail)| (code, Some(index), detail))?;
             self.report.world.apply_encoded(fact.origin.as_ref(), &fact.event, Some(bytes), self.adapters);
         }

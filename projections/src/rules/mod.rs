@@ -63,7 +63,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(41);
+pub const RULES_VERSION: RulesVersion = RulesVersion(42);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -277,6 +277,7 @@ impl World {
             self.genesis = Digest::of(frame);
         }
         self.head = head;
+        self.record_endings();
         self.cluster.timeline_mut().end_batch();
         self.batch.end();
     }

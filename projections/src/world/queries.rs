@@ -9,9 +9,10 @@ use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_event::signing::Question;
 use forge_event::{
-    AgentId, Checks, CommandConsent, Credits, Event, EventIndex, Features, JobId, JobSubmitted, LeaseId, ProjectId,
-    ProjectRef, ProviderId, ProviderRef, ShardIndex,
+    AgentId, Checks, CommandConsent, Credits, Digest, Event, EventIndex, Features, JobId, JobSubmitted, LeaseId,
+    ProjectId, ProjectRef, ProviderId, ProviderRef, ShardIndex,
 };
 
 /// The memory of all projects' accumulators.
@@ -258,6 +259,22 @@ impl World {
             return None;
         }
         self.remaining_cells(job, shard, adapters).map(|(stage, cells)| ShardPart::new(stage, shard, cells))
+    }
+
+    /// Returns the digest of the [`Question`] that a live lease puts to its agent, or `None` if the shard or its
+    /// job has finished. The answer is then rejected anyway.
+    pub fn question(&self, lease: LeaseId, adapters: &dyn Adapters) -> Option<Digest> {
+        let job = self.jobs.unfinished(lease.job)?;
+        let JobSubmitted { ref kind, adapter_version, .. } = *job.submitted;
+        let adapter = adapters.adapter(kind, adapter_version)?;
+        let stage = job.stage_of(lease.shard)?;
+        let spec = stage.spec(&job.submitted);
+        let payload = match self.remaining_part(lease.job, lease.shard, adapters) {
+            Some(rest) if lease.attempt > 1 => adapter.payload(spec, &rest.plan, 0),
+            _ => adapter.payload(spec, &stage.plan_body, stage.local(lease.shard)),
+        };
+        let spec = Digest::of(spec);
+        Some(Question { cluster: self.genesis, spec, kind, adapter_version, payload: &payload }.digest())
     }
 
     /// Returns the part of a shard that a checkpoint of `cells` cells covers, or `None` if there can be no such

@@ -96,6 +96,23 @@ impl World {
         &self.batch.retired_changes
     }
 
+    /// Records the new head in the jobs that the last batch has finished, including those that it has retired at once.
+    pub(crate) fn record_endings(&mut self) {
+        for id in self.jobs.take_ended() {
+            if self.jobs.get(id).is_some() {
+                self.jobs.record_ending(id, self.head);
+                continue;
+            }
+            for change in &mut self.batch.retired_changes {
+                if let RetiredChange::Add(record) = change
+                    && record.id == id
+                {
+                    Arc::make_mut(record).job.record_ending(self.head);
+                }
+            }
+        }
+    }
+
     /// Puts a retired job back, so that queries treat it like any other finished job.
     ///
     /// This is only for a reader's private copy. The state no longer follows from the log, so it must not be folded.

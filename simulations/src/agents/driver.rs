@@ -73,9 +73,10 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let network = agent.network.clone();
     let number = agent.number;
     let is_faulty = agent.behaviour.repeats_messages();
+    let cluster = agent.oracle.read(|world| world.genesis);
     let host = SimHost::new(agent, capabilities(cpus).resources(cpus));
     let on_salvage = host.on_salvage.clone();
-    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cpus, offer);
+    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cluster, cpus, offer);
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let rng = &mut state.host.agent.rng;

@@ -4,6 +4,7 @@ mod acknowledged_not_lost;
 mod acknowledged_on_two_disks;
 mod additions_leave_the_state;
 mod agents_know_their_work;
+mod answers_name_their_question;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
 mod attempts_are_recorded;
@@ -50,6 +51,7 @@ mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_holds_work_back;
 mod quota_matches_blobs;
+mod receipts_never_change;
 mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
@@ -174,6 +176,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
+        Box::new(answers_name_their_question::AnswersNameTheirQuestion::default()),
+        Box::new(receipts_never_change::ReceiptsNeverChange::default()),
         Box::new(agents_know_their_work::AgentsKnowTheirWork::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),

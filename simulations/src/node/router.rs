@@ -22,6 +22,7 @@ pub(super) fn of(core: &Core, metrics: Arc<Metrics>, stop: CancellationToken) ->
         blobs: core.blobs.clone(),
         backups: None,
         tunnels: None,
+        ca: None,
         budget: core.budget.clone(),
         history: History::new(core.hub.clone(), None),
         past: PastStates::new(core.hub.clone(), core.budget.clone()),

@@ -73,5 +73,12 @@ pub fn received_alike(
 }
 
 fn result_run(count: u32, result: Vec<u8>) -> ResultRun {
-    ResultRun { count, digest: Digest::of(&result), bytes: result.len() as u64, inline: Some(result), place: None }
+    ResultRun {
+        count,
+        digest: Digest::of(&result),
+        bytes: result.len() as u64,
+        inline: Some(result),
+        place: None,
+        question: None,
+    }
 }

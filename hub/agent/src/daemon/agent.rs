@@ -209,6 +209,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting");
     let counts = work.counts.clone();
     let shutdown = work.shutdown.clone();
+    let cluster = stored.cluster;
     let host = LocalHost {
         work,
         stored,
@@ -221,7 +222,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         phase: phase_sender,
     };
     let (offers, offer) = watch::channel(capabilities);
-    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, cpus, offer), monitor, offers, order));
+    let task =
+        tokio::spawn(run(fleet, AgentState::new(machine, host, key, cluster, cpus, offer), monitor, offers, order));
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 

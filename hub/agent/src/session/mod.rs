@@ -57,6 +57,8 @@ pub struct AgentState<H> {
     pub machine: AgentSession,
     pub host: H,
     pub key: Identity,
+    /// The ID of the cluster that the agent has enrolled in.
+    cluster: Digest,
     pub cpus: u32,
     /// The agent's capabilities. A change ends the current session.
     pub offer: watch::Receiver<Capabilities>,
@@ -68,10 +70,11 @@ impl<H: Host> AgentState<H> {
         machine: AgentSession,
         host: H,
         key: Identity,
+        cluster: Digest,
         cpus: u32,
         offer: watch::Receiver<Capabilities>,
     ) -> AgentState<H> {
-        AgentState { machine, host, key, cpus, offer, started: Instant::now() }
+        AgentState { machine, host, key, cluster, cpus, offer, started: Instant::now() }
     }
 
     /// Waits for `future` between sessions, and keeps the shards going meanwhile.
@@ -443,13 +446,13 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     /// Acts on a completed read or write of an attempt stream or a request stream.
     fn handle_task(&mut self, result: StreamResult<C>) -> Result<(), End> {
         match result {
-            StreamResult::Assign { send, reader, assign } => {
+            StreamResult::Assign { send, reader, spec, assign } => {
                 let lease = assign.lease;
                 self.tasks.push(streams::read_reply(lease, reader).boxed());
                 if assign.task.is_some() {
                     self.agent.machine.skip_prompt_signature(lease.job);
                 }
-                match self.agent.machine.handle_assign(lease) {
+                match self.agent.machine.handle_assign(lease, assign.question(self.agent.cluster, spec)) {
                     AssignAction::Run => match self.agent.host.start(assign) {
                         Some(outcome) => {
                             self.agent.machine.handle_finished(lease, outcome);
@@ -540,8 +543,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
 
     /// Writes an attempt's result or failure, and finishes the stream.
     fn write_outcome(&mut self, lease: LeaseId, send: C::Sender) {
-        let Some(outcome) = self.agent.machine.outcome(lease) else { return };
-        let bytes = frame::encode(&outcome.to_message());
+        let Some(message) = self.agent.machine.outcome_message(lease) else { return };
+        let bytes = frame::encode(&message);
         let finish = true;
         self.write(lease, send, bytes, finish);
     }
@@ -564,10 +567,12 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
 
     /// Signs and sends a checkpoint, unless the agent has lost the lease or the checkpoint is too large for a message.
     async fn send_checkpoint(&mut self, lease: LeaseId, cells: u64, bytes: Vec<u8>) -> Result<(), End> {
-        if !self.agent.machine.holds(lease) || bytes.len() > INLINE_BYTES_MAX {
+        let question = self.agent.machine.question(lease);
+        if question.is_none() || bytes.len() > INLINE_BYTES_MAX {
             return Ok(());
         }
-        let message = signing::checkpoint_message(self.agent.machine.agent(), lease, cells, &Digest::of(&bytes));
+        let message =
+            signing::checkpoint_message(self.agent.machine.agent(), lease, cells, &Digest::of(&bytes), question);
         let signature = self.agent.key.sign(&message);
         self.send_control(&AgentToHub::Checkpoint(Checkpoint { lease, cells, bytes, signature })).await
     }

@@ -1,7 +1,7 @@
 //! Per-stream reads and writes, which the session polls concurrently with its other events.
 
 use super::end::End;
-use forge_event::LeaseId;
+use forge_event::{Digest, LeaseId};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_protocol::log::LogRequest;
 use forge_protocol::message::{Assign, WorkerGroup};
@@ -12,6 +12,7 @@ pub(crate) enum StreamResult<C: Connection> {
     Assign {
         send: C::Sender,
         reader: MessageReader<C::Receiver>,
+        spec: Digest,
         assign: Assign,
     },
     ReadLog {
@@ -42,10 +43,10 @@ pub(crate) enum StreamResult<C: Connection> {
 pub(crate) async fn read_first<C: Connection>(send: C::Sender, recv: C::Receiver) -> StreamResult<C> {
     let mut reader = MessageReader::new(recv);
     match reader.next().await {
-        Ok(Some(HubToAgent::Assign(assign))) => StreamResult::Assign { send, reader, assign },
+        Ok(Some(HubToAgent::Question { spec, assign })) => StreamResult::Assign { send, reader, spec, assign },
         Ok(Some(HubToAgent::ReadLog(request))) => StreamResult::ReadLog { send, request },
         Ok(Some(HubToAgent::RetireWorkers(group))) => StreamResult::RetireWorkers { send, group },
-        Ok(Some(other)) => StreamResult::Protocol(format!("expected Assign or a request, got {other:?}")),
+        Ok(Some(other)) => StreamResult::Protocol(format!("expected a question or a request, got {other:?}")),
         Ok(None) => StreamResult::Ended { lease: None },
         Err(error) => StreamResult::Protocol(error.to_string()),
     }

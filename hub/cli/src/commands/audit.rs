@@ -71,6 +71,7 @@ pub enum Verb {
     /// Verify an export offline: hashes, decisions, signatures and balances
     #[command(after_help = "Examples:
   forge audit verify all.forge -o json
+  forge audit verify all.forge --receipt j1842.receipt.json --ca ca.pem
   forge audit verify all.forge --results --to-event 18442
   forge audit verify /mnt/audit/forge/*.forge rest.forge --head blake3:41c7…")]
     Verify {
@@ -80,6 +81,9 @@ pub enum Verb {
         /// Fail unless the log contains this head: a batch hash from `forge audit events INDEX`, or an earlier check
         #[arg(long, value_name = "DIGEST", value_parser = head)]
         head: Option<Digest>,
+        /// Fail unless this receipt is genuine, and the log contains the history that it states
+        #[arg(long, value_name = "FILE", conflicts_with_all = ["head", "to_event"])]
+        receipt: Option<PathBuf>,
         /// Also show the job results and balances that replaying the log arrives at
         #[arg(long)]
         results: bool,
@@ -87,6 +91,8 @@ pub enum Verb {
         #[arg(long, value_name = "INDEX", conflicts_with = "head")]
         to_event: Option<u64>,
     },
+    /// Check a receipt offline, and compare it with saved files
+    Receipt(super::receipt::Check),
     /// Serve an export as a read-only hub, with the dashboard and the REST API
     #[command(
         after_help = "Examples:\n  forge audit serve all.forge                    prints a one-time dashboard link\n  forge jobs --url http://127.0.0.1:7480 --key KEY --in-project default"
@@ -130,7 +136,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             Ok(0)
         }
         Verb::Prune(args) => prune::run(session, args).await,
-        Verb::Verify { .. } | Verb::Serve { .. } => unreachable!("handled without a client"),
+        Verb::Verify { .. } | Verb::Receipt(_) | Verb::Serve { .. } => unreachable!("handled without a client"),
     }
 }
 

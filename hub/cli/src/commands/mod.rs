@@ -27,6 +27,7 @@ mod pool_list;
 pub mod project;
 pub mod provider;
 mod prune;
+mod receipt;
 pub mod run;
 mod service;
 pub mod stability;
@@ -35,6 +36,7 @@ pub mod user;
 
 use crate::arguments::global::Global;
 use crate::jobs::explain;
+use crate::local::offline::Expected;
 use crate::local::{offline, serve};
 use crate::session::Session;
 use crate::session::contexts::{self, Contexts};
@@ -58,9 +60,12 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Dev(args) => local::run_dev(&global, args),
         TopLevel::Demo(options) => local::run_demo(&options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
-        TopLevel::Audit(audit::Verb::Verify { files, head, results, to_event }) => {
-            offline::run(global.format, &files, head, to_event.map(EventIndex), results)
+        TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event }) => {
+            let receipt = receipt.map(|file| receipt::open(&global, &file)).transpose()?;
+            let expected = receipt.map(Expected::Receipt).or(head.map(Expected::Head));
+            offline::run(global.format, &files, expected.as_ref(), to_event.map(EventIndex), results)
         }
+        TopLevel::Audit(audit::Verb::Receipt(check)) => receipt::check(&global, &check),
         TopLevel::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),
         TopLevel::Backup(backup::Verb::Restore { backup, data, allow_incomplete, flags }) => {
             backup::restore(&global, &backup, &data, flags.settings(), allow_incomplete)

@@ -7,6 +7,7 @@ use clap::Subcommand;
 use forge_api::agent::Provider;
 use forge_api::requests::ProviderRequest;
 use forge_client::Request;
+use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Verb {
@@ -14,6 +15,13 @@ pub enum Verb {
     List {
         /// Show only this provider, given by ID or name
         id: Option<String>,
+    },
+    /// Save a signed receipt for a provider's balance, which anyone can check with `forge audit receipt`
+    Receipt {
+        /// Provider ID or name
+        id: String,
+        /// Destination path, or `-` for stdout (default: ID.receipt.json)
+        file: Option<PathBuf>,
     },
     /// Create a provider
     Create {
@@ -38,6 +46,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::List { id: Some(id) } => {
             let id = ids::PROVIDER.find(&session.client, &id).await?;
             session.print(Request::get(format!("/v1/providers/{id}")), PROVIDER).await
+        }
+        Verb::Receipt { id, file } => {
+            super::receipt::save(session, "providers", &ids::PROVIDER.find(&session.client, &id).await?, file).await
         }
         Verb::Create { name } => {
             session.print(Request::post("/v1/providers", &ProviderRequest { name }), PROVIDER).await

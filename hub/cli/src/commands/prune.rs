@@ -103,7 +103,7 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     super::export::export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
     forge_log::files::sync_folder(dir).with_context(|| format!("syncing {}", dir.display()))?;
     let file_to_check = file.clone();
-    let report = tokio::task::spawn_blocking(move || offline::check(&file_to_check, None));
+    let report = tokio::task::spawn_blocking(move || offline::check(&file_to_check, None, None));
     let report = report.await.context("verifying the export")??;
     let exported_first = report.start.events + 1;
     let exported_last = report.head.events;

@@ -5,11 +5,29 @@ use crate::terminal::fail::{CommandResult, Failure, PARTLY_VERIFIED, VERIFICATIO
 use crate::terminal::output::{self, Format, join};
 use forge_adapters::Registry;
 use forge_api::readable::counted;
+use forge_api::receipt::{About, Receipt};
 use forge_event::{Digest, EventIndex};
-use forge_projections::replay::{Check, CheckedRange, CheckedUpgrade, FaultCode, Options, Report, Verifier};
+use forge_hub::bodies::receipt::is_confirmed;
+use forge_projections::replay::{Check, CheckedRange, CheckedUpgrade, Fault, FaultCode, Options, Report, Verifier};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+
+/// What the auditor knows about the log from another source than the export.
+pub enum Expected {
+    Head(Digest),
+    /// A receipt whose signature has been checked.
+    Receipt(Receipt),
+}
+
+impl Expected {
+    fn head(&self) -> Digest {
+        match self {
+            Expected::Head(head) => *head,
+            Expected::Receipt(receipt) => receipt.log.hash,
+        }
+    }
+}
 
 /// The state that `forge audit verify --results` reports in addition to the verification result.
 #[derive(Default, Deserialize)]
@@ -28,7 +46,7 @@ impl FinalState {
 }
 
 /// Returns the labelled lines of a report: its fault, or else what was and was not checked.
-fn describe(report: &Report) -> Vec<(&'static str, String)> {
+fn describe(report: &Report, expected: Option<&Expected>) -> Vec<(&'static str, String)> {
     if let Some(fault) = &report.fault {
         return vec![
             ("log", format!("✗ invalid at event {}: {}", fault.index, fault.detail)),
@@ -73,7 +91,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
                 format!("✓ matches at event {matched_index}, and does not cover {}", counted(later, "later event"))
             }
         };
-        lines.push(("expected head", verdict));
+        lines.push((if let Some(Expected::Receipt(_)) = expected { "receipt" } else { "expected head" }, verdict));
     }
     lines
 }
@@ -113,8 +131,18 @@ fn not_checked(report: &Report) -> Vec<String> {
     if report.not_recomputed > 0 {
         caveats.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
     }
+    if !report.is_state_proven_at(EventIndex(report.head.events)) {
+        caveats.push("the snapshot that the export starts from; list the earlier exports first".into());
+    }
+    if report.untied_signatures > 0 {
+        let signatures = counted(report.untied_signatures, "signature");
+        caveats.push(format!("the questions behind {signatures}, by agents of 0.2 or for results before the export"));
+    }
+    if report.unsigned_results > 0 {
+        caveats.push(format!("{} that no agent has signed", counted(report.unsigned_results, "shard result")));
+    }
     if report.expected_head_at.is_none() {
-        caveats.push("that this is the hub's own log; pass a head that you trust to `audit verify --head`".into());
+        caveats.push("that this is the hub's own log; pass a receipt to `audit verify --receipt`".into());
     }
     caveats
 }
@@ -123,20 +151,21 @@ fn not_checked(report: &Report) -> Vec<String> {
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
+pub fn check(file: &Path, expected: Option<&Expected>, until: Option<EventIndex>) -> Result<Report, Failure> {
     let keep_results = false;
-    check_all(&[file.to_owned()], None, until, keep_results)
+    check_all(&[file.to_owned()], expected, until, keep_results)
 }
 
-/// Like [`check`], for consecutive exports that must contain `head`. With `keep_results`, the report keeps every job's
+/// Like [`check`], for consecutive exports. With `keep_results`, the report keeps every job's
 /// result.
 fn check_all(
     files: &[PathBuf],
-    head: Option<Digest>,
+    expected: Option<&Expected>,
     until: Option<EventIndex>,
     keep_results: bool,
 ) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
+    let head = expected.map(Expected::head);
     let mut verifier = Verifier::new(&Registry, options, head);
     if keep_results {
         verifier.keep_results();
@@ -164,18 +193,54 @@ fn check_all(
             ends there first, or expect a later head"
             .into();
     }
+    if let Some(Expected::Receipt(receipt)) = expected {
+        compare_with(receipt, &mut report);
+    }
     Ok(report)
+}
+
+/// Says why a receipt's head is missing from a log, or else compares the receipt with the state at that head.
+fn compare_with(receipt: &Receipt, report: &mut Report) {
+    let subject = match &receipt.about {
+        About::Job(job) => &job.facts.id,
+        About::Provider(provider) => &provider.id,
+    };
+    let index = receipt.log.index;
+    if let Some(fault) = report.fault.as_mut().filter(|fault| fault.code == FaultCode::HeadMissing) {
+        let reason = if receipt.cluster != report.cluster.hex() {
+            "it is another cluster's, or has been rewritten from its start".into()
+        } else if index <= report.start.events {
+            format!("it starts after event {}; list the earlier exports first", report.start.events)
+        } else if index > report.head.events {
+            format!("it ends at event {}; export it again if it is older than the receipt", report.head.events)
+        } else {
+            "its history has been rewritten, or restored from an earlier backup".into()
+        };
+        fault.detail = format!("the receipt of {subject} is for event {index}, which the log lacks: {reason}");
+    } else if let (None, Some(state)) = (&report.fault, report.expected_state.take()) {
+        let batch = state.head.batches;
+        let index = EventIndex(index);
+        let (code, detail) = if !report.is_state_proven_at(index) {
+            let advice = "cannot confirm the snapshot that the export starts from; list the earlier exports first";
+            (FaultCode::HeadMissing, format!("the receipt of {subject} {advice}"))
+        } else if receipt.cluster != report.cluster.hex() || !is_confirmed(&receipt.about, state) {
+            (FaultCode::ReceiptDiffers, format!("the receipt of {subject} states other facts than the log has"))
+        } else {
+            return;
+        };
+        report.fault = Some(Fault { code, index, batch, offset: 0, last_good_index: index, detail });
+    }
 }
 
 /// Verifies an export and prints the report. With `show_results`, also prints the final state.
 pub fn run(
     format: Format,
     files: &[PathBuf],
-    head: Option<Digest>,
+    expected: Option<&Expected>,
     until: Option<EventIndex>,
     show_results: bool,
 ) -> CommandResult {
-    let report = check_all(files, head, until, show_results)?;
+    let report = check_all(files, expected, until, show_results)?;
     if let Some(until) = until
         && until.0 < report.start.events
     {
@@ -187,7 +252,7 @@ pub fn run(
     if format.is_json() {
         output::out(&format!("{}\n", if show_results { report.replay_json() } else { report.verify_json() }));
     } else {
-        let mut lines = describe(&report);
+        let mut lines = describe(&report, expected);
         if show_results && let Some(world) = report.state() {
             if world.head != report.head {
                 lines.push(("as of", format!("event {}, the last in this build's format", world.head.events)));

@@ -26,8 +26,20 @@ const LISTED_MAX: usize = 500;
 
 /// Downloads a job's result document unchanged.
 pub async fn result(session: Session, Path(id): Path<String>) -> PageResult {
-    let mut response = session.api.get_raw(&format!("/v1/jobs/{id}/result")).await?;
-    attach(response.headers_mut(), &format!("{id}.json"));
+    download(&session, &format!("/v1/jobs/{id}/result"), &format!("{id}.json")).await
+}
+
+pub async fn job_receipt(session: Session, Path(id): Path<String>) -> PageResult {
+    download(&session, &format!("/v1/jobs/{id}/receipt"), &format!("{id}.receipt.json")).await
+}
+
+pub async fn provider_receipt(session: Session, Path(id): Path<String>) -> PageResult {
+    download(&session, &format!("/v1/providers/{id}/receipt"), &format!("{id}.receipt.json")).await
+}
+
+async fn download(session: &Session, path: &str, name: &str) -> PageResult {
+    let mut response = session.api.get_raw(path).await?;
+    attach(response.headers_mut(), name);
     Ok(response)
 }
 

@@ -20,7 +20,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
 use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
-use forge_api::job::{Job, JobResult, JobState, Recall};
+use forge_api::job::{Job, JobState, Recall};
 use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
@@ -101,7 +101,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
                 @if let Some(resources) = job.shard_resources { (shard_resources(&job, resources)) }
                 (usage(&session, &job, &request))
                 @if job.is_verifiable() { (verification(&job)) }
-                @if command.is_none() && let Some(result) = &job.result { (download(&job, result)) }
+                @if is_final { (download(&session, &job)) }
             }
         }
     };
@@ -346,11 +346,20 @@ fn error_bound(fraction: &str) -> Option<String> {
     Some(format!("≤\u{a0}{}%", rounded_to(fraction * 100.0, 2)))
 }
 
-/// Renders the link to the result document, and its digest.
-fn download(job: &Job, result: &JobResult) -> Markup {
-    let document = html! { a href={ "/jobs/" (job.id) "/result" } download { "JSON, " (bytes(result.bytes)) } };
-    let digest = html! { code title=(result.digest) { (readable::digest(&result.digest).unwrap_or_default()) } };
-    Properties::new().add("Result document", document).add("Digest", digest).section("download", "Download")
+/// Renders the links to a finished job's receipt and, for a built-in kind, to its result document.
+fn download(session: &Session, job: &Job) -> Markup {
+    let mut links = Properties::new();
+    if let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) {
+        let document = html! { a href={ "/jobs/" (job.id) "/result" } download { "JSON, " (bytes(result.bytes)) } };
+        let digest = html! { code title=(result.digest) { (readable::digest(&result.digest).unwrap_or_default()) } };
+        links = links.add("Result document", document).add("Digest", digest);
+    } else if !session.has_receipts() {
+        return html! {};
+    }
+    if session.has_receipts() {
+        links = links.add("Receipt", html! { a href={ "/jobs/" (job.id) "/receipt" } download { "Signed JSON" } });
+    }
+    links.section("download", "Download")
 }
 
 pub async fn cancel(session: Session, Path(id): Path<String>, form: Form) -> PageResult {

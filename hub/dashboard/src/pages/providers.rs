@@ -90,7 +90,11 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let payouts_path = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
     let recent = session.api.get::<page::Page<Payout>>(payouts_path).await?.data;
     let (pending, history): (Vec<_>, Vec<_>) = recent.iter().partition(|payout| payout.state == PayoutState::Pending);
-    let details = html! { span class="id" { (id) } (link(&format!("/agents?provider={id}"), "View agents")) };
+    let details = html! {
+        span class="id" { (id) }
+        (link(&format!("/agents?provider={id}"), "View agents"))
+        @if session.has_receipts() { a href={ "/providers/" (id) "/receipt" } download { "Download receipt" } }
+    };
     let main = html! {
         (page_header(&provider.name, Some(details), html! {}))
         (earnings(Properties::new(), &provider).stats())

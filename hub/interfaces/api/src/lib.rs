@@ -55,6 +55,7 @@ pub mod private;
 pub mod problem;
 pub mod project;
 pub mod readable;
+pub mod receipt;
 pub mod remedy;
 pub mod report;
 pub mod requests;

@@ -44,25 +44,22 @@ impl AttemptOutcome {
             AttemptOutcome::Failed { .. } => 0,
         }
     }
-
-    /// Returns the last message of the attempt's stream.
-    pub fn to_message(&self) -> AgentToHub {
-        match self.clone() {
-            AttemptOutcome::Result { digest, bytes, attachment } if attachment.is_empty() => {
-                AgentToHub::Result { digest, bytes }
-            }
-            AttemptOutcome::Result { digest, bytes, attachment } => {
-                AgentToHub::ResultWithAttachment { digest, bytes, attachment }
-            }
-            AttemptOutcome::Failed { code, detail } => AgentToHub::Failed { code: code.name().into(), detail },
-        }
-    }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Held {
-    Running,
-    Finished(AttemptOutcome),
+/// A lease that is neither cancelled nor acknowledged.
+#[derive(Clone, Debug)]
+struct Held {
+    question: Digest,
+    /// `None` while the shard is waiting or running.
+    outcome: Option<AttemptOutcome>,
+}
+
+/// What an acknowledged result adds to the chain.
+#[derive(Clone, Copy, Debug)]
+struct Link {
+    lease: LeaseId,
+    question: Digest,
+    digest: Digest,
 }
 
 /// What to do with an assignment.
@@ -105,12 +102,12 @@ pub enum ChainFault {
 /// # Examples
 ///
 /// ```
-/// use forge_event::{AgentId, JobId, LeaseId, signing};
+/// use forge_event::{AgentId, Digest, JobId, LeaseId, signing};
 /// use forge_protocol::{AgentSession, AssignAction, AttemptOutcome, Now};
 ///
 /// let mut session = AgentSession::new(AgentId(37), 0, signing::START);
 /// let lease = LeaseId { job: JobId(1842), shard: 17, attempt: 1 };
-/// assert_eq!(session.handle_assign(lease), AssignAction::Run);
+/// assert_eq!(session.handle_assign(lease, Digest::of(b"question")), AssignAction::Run);
 /// session.handle_finished(lease, AttemptOutcome::of(b"result".to_vec()));
 /// session.handle_ack(lease, 1, Now(0))?;
 /// assert_eq!(session.chain().0, 1);
@@ -125,7 +122,7 @@ pub struct AgentSession {
     position: u64,
     chain: [u8; 32],
     /// Results acknowledged out of order, waiting for earlier positions.
-    early: BTreeMap<u64, (LeaseId, Digest)>,
+    early: BTreeMap<u64, Link>,
     held: BTreeMap<LeaseId, Held>,
     /// The stopped tasks that may deliver a checkpoint, until their salvaged results are acknowledged.
     saving: BTreeSet<LeaseId>,
@@ -192,7 +189,7 @@ impl AgentSession {
 
     /// Returns the leases whose shards are waiting or running, in ascending order.
     pub fn unfinished(&self) -> impl Iterator<Item = LeaseId> {
-        self.held.iter().filter(|(_, held)| **held == Held::Running).map(|(lease, _)| *lease)
+        self.held.iter().filter(|(_, held)| held.outcome.is_none()).map(|(lease, _)| *lease)
     }
 
     pub fn agent(&self) -> AgentId {
@@ -211,7 +208,7 @@ impl AgentSession {
 
     /// Whether all outcomes so far have been acknowledged, and all results signed.
     pub fn has_delivered_all(&self) -> bool {
-        self.held.values().all(|held| *held == Held::Running)
+        self.held.values().all(|held| held.outcome.is_none())
             && self.salvaged.is_empty()
             && self.early.is_empty()
             && self.position == self.signed_upto
@@ -233,9 +230,9 @@ impl AgentSession {
         };
         // The hub never grants an agent more than `PRESENTED_MAX` leases.
         for (lease, held) in self.held.iter().take(PRESENTED_MAX) {
-            match held {
-                Held::Finished(AttemptOutcome::Result { digest, .. }) => hello.unacknowledged.push((*lease, *digest)),
-                Held::Running | Held::Finished(AttemptOutcome::Failed { .. }) => hello.held.push(*lease),
+            match held.outcome {
+                Some(AttemptOutcome::Result { digest, .. }) => hello.unacknowledged.push((*lease, digest)),
+                None | Some(AttemptOutcome::Failed { .. }) => hello.held.push(*lease),
             }
         }
         hello.held.extend(self.saving().take(PRESENTED_MAX.saturating_sub(self.held.len())));
@@ -322,13 +319,13 @@ impl AgentSession {
         self.newest_job = self.newest_job.max(job);
     }
 
-    /// Handles an assignment.
-    pub fn handle_assign(&mut self, lease: LeaseId) -> AssignAction {
+    /// Handles an assignment with this [question](crate::Assign::question). One that is repeated keeps its first.
+    pub fn handle_assign(&mut self, lease: LeaseId, question: Digest) -> AssignAction {
         match self.held.get(&lease) {
-            Some(Held::Running) => AssignAction::AlreadyRunning,
-            Some(Held::Finished(_)) => AssignAction::SendOutcome,
+            Some(Held { outcome: None, .. }) => AssignAction::AlreadyRunning,
+            Some(_) => AssignAction::SendOutcome,
             None => {
-                self.held.insert(lease, Held::Running);
+                self.held.insert(lease, Held { question, outcome: None });
                 AssignAction::Run
             }
         }
@@ -337,20 +334,31 @@ impl AgentSession {
     /// Records an attempt's outcome. Returns `false` if it has been cancelled in the meantime.
     pub fn handle_finished(&mut self, lease: LeaseId, outcome: AttemptOutcome) -> bool {
         match self.held.get_mut(&lease) {
-            Some(held @ Held::Running) => {
-                *held = Held::Finished(outcome);
+            Some(held @ Held { outcome: None, .. }) => {
+                held.outcome = Some(outcome);
                 true
             }
-            Some(Held::Finished(_)) | None => false,
+            _ => false,
         }
     }
 
-    /// Returns the outcome to send for an attempt, or `None` if it is still running or not held.
+    /// Returns the question of a lease that is held.
+    pub fn question(&self, lease: LeaseId) -> Option<Digest> {
+        Some(self.held.get(&lease)?.question)
+    }
+
+    /// Returns an attempt's outcome, or `None` if it is still running or not held.
     pub fn outcome(&self, lease: LeaseId) -> Option<&AttemptOutcome> {
-        match self.held.get(&lease) {
-            Some(Held::Finished(outcome)) => Some(outcome),
-            Some(Held::Running) | None => None,
-        }
+        self.held.get(&lease)?.outcome.as_ref()
+    }
+
+    /// Returns the message that delivers an attempt's [outcome](AgentSession::outcome).
+    pub fn outcome_message(&self, lease: LeaseId) -> Option<AgentToHub> {
+        let Held { question, outcome } = self.held.get(&lease)?.clone();
+        Some(match outcome? {
+            AttemptOutcome::Result { bytes, attachment, .. } => AgentToHub::Answer { question, bytes, attachment },
+            AttemptOutcome::Failed { code, detail } => AgentToHub::Failed { code: code.name().into(), detail },
+        })
     }
 
     /// Whether the attempt is neither cancelled nor acknowledged.
@@ -449,12 +457,12 @@ impl AgentSession {
 
     /// Releases the lease of an acknowledged result, and queues the result for its `position` in the chain.
     fn record(&mut self, lease: LeaseId, position: u64) -> Result<(), ChainFault> {
-        let digest = match self.held.get(&lease) {
-            Some(Held::Finished(AttemptOutcome::Result { digest, .. })) => *digest,
-            _ => return Err(ChainFault::NeverDelivered { lease }),
+        let Some(&Held { question, outcome: Some(AttemptOutcome::Result { digest, .. }) }) = self.held.get(&lease)
+        else {
+            return Err(ChainFault::NeverDelivered { lease });
         };
         // The position must be neither in the chain already nor claimed by another queued result.
-        if position <= self.position || self.early.insert(position, (lease, digest)).is_some() {
+        if position <= self.position || self.early.insert(position, Link { lease, question, digest }).is_some() {
             return Err(ChainFault::PositionTaken { lease, position });
         }
         self.held.remove(&lease);
@@ -467,8 +475,8 @@ impl AgentSession {
             if *entry.key() != self.position + 1 {
                 break;
             }
-            let (lease, digest) = entry.remove();
-            self.chain = signing::extend(&self.chain, lease, &digest);
+            let Link { lease, question, digest } = entry.remove();
+            self.chain = signing::extend(&self.chain, lease, &digest, Some(question));
             self.position += 1;
             self.unsigned.get_or_insert((now, lease.job));
             self.last_ack = now;

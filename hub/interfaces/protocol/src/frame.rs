@@ -33,11 +33,10 @@ pub enum FrameError {
 pub fn append<T: Serialize>(message: &T, out: &mut Vec<u8>) {
     let start = out.len();
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
-    let mut bytes = postcard::to_extend(message, core::mem::take(out)).expect("messages are serializable");
-    let length = bytes.len() - start;
+    forge_event::codec::append(message, out);
+    let length = out.len() - start;
     assert!(length <= FRAME_BYTES_MAX, "a message of {length} bytes exceeds the frame limit");
-    frame_in_place(FRAME_VERSION, &mut bytes[start..]);
-    *out = bytes;
+    frame_in_place(FRAME_VERSION, &mut out[start..]);
 }
 
 /// Encodes `message` as a frame.

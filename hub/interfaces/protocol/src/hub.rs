@@ -23,6 +23,8 @@ pub struct Delivery {
     pub checks: Checks,
     /// Where the node has stored the result's attachment, if it has one.
     pub place: Option<Place>,
+    /// The question that the agent says it has answered. The node has compared it with its own.
+    pub question: Option<Digest>,
 }
 
 /// Correlates a submission with the leader's reply.

@@ -6,6 +6,7 @@ use crate::log::{LogPart, LogRequest};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
+use forge_event::signing::Question;
 use forge_event::{
     AgentId, AttemptStatus, Capabilities, Digest, DurationMs, Epoch, EventIndex, Features, GpuSet, JobId, KeyId,
     LeaseId, ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
@@ -31,7 +32,7 @@ pub enum AgentToHub {
     Enrol { secret: Secret },
     /// Attempt stream: the shard is still running from an earlier connection, and the result will follow.
     AlreadyRunning,
-    /// Attempt stream, last message: the shard's result.
+    /// What the agents of release 0.2 send instead of [`AgentToHub::Answer`].
     Result { digest: Digest, bytes: Vec<u8> },
     /// Attempt stream, last message: the shard failed.
     Failed {
@@ -61,12 +62,13 @@ pub enum AgentToHub {
     Saving { lease: LeaseId },
     /// Request stream: the workers that [`HubToAgent::RetireWorkers`] named have exited.
     WorkersRetired,
-    /// Attempt stream, last message: a task's result, with the contents of the only blob that it names. The hub stores
-    /// them, so they are not uploaded.
-    ResultWithAttachment {
-        digest: Digest,
+    /// Attempt stream, last message: the shard's result.
+    Answer {
+        /// See [`Assign::question`].
+        question: Digest,
         bytes: Vec<u8>,
-        /// At most [`crate::limits::ATTACHMENT_BYTES_MAX`].
+        /// Empty, or the contents of the only blob that a task's result names. The hub stores them, so they are not
+        /// uploaded. At most [`crate::limits::ATTACHMENT_BYTES_MAX`].
         #[serde(serialize_with = "forge_event::byte_string::serialize")]
         attachment: Vec<u8>,
     },
@@ -87,7 +89,7 @@ pub enum HubToAgent {
     Enrolled(Enrolled),
     /// The error response to [`AgentToHub::Enrol`] or [`AgentToHub::ReplaceKey`].
     EnrolRejected(EnrolRejection),
-    /// Attempt stream, first message.
+    /// What the agents of release 0.2 get instead of [`HubToAgent::Question`].
     Assign(Assign),
     /// Attempt stream, last message: the result is committed, so the agent can discard it.
     Ack {
@@ -111,6 +113,8 @@ pub enum HubToAgent {
     HandBack(Vec<LeaseId>),
     /// Control stream: [`AgentToHub::Salvaged`] has been committed or never will be, so the agent can discard it.
     SalvageAck { lease: LeaseId },
+    /// Attempt stream, first message. `spec` is that of [`Question`].
+    Question { spec: Digest, assign: Assign },
 }
 
 /// The Python workers of one client process or executor.
@@ -244,6 +248,12 @@ pub struct Assign {
 }
 
 impl Assign {
+    /// Returns the digest of the question, which the agent signs together with its answer.
+    pub fn question(&self, cluster: Digest, spec: Digest) -> Digest {
+        let Assign { ref kind, adapter_version, ref payload, .. } = *self;
+        Question { cluster, spec, kind, adapter_version, payload }.digest()
+    }
+
     /// Returns the GPUs that the shard may open. Only a task has any.
     pub fn gpus(&self) -> GpuSet {
         self.task.as_ref().map(|terms| terms.gpus).unwrap_or_default()

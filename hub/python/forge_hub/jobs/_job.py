@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import warnings
 from collections.abc import Generator, Mapping
@@ -150,6 +151,16 @@ class Job(Generic[T]):
         if self.state != "succeeded":
             warnings.warn(f"job {self.id} did not succeed, so its output files are incomplete", ForgeWarning, 2)
         return folder
+
+    def save_receipt(self, file: str | os.PathLike[str] | None = None) -> Path:
+        """Save the signed receipt of a finished job, by default as `ID.receipt.json`, and return its path.
+
+        Anyone can check it with `forge audit receipt`. Raises `ConflictError` if the job has not finished.
+        """
+        envelope = self._core.transport.json("GET", f"{self._core.path}/receipt")
+        path = Path(f"{self.id}.receipt.json" if file is None else file)
+        path.write_text(json.dumps(envelope) + "\n")
+        return path
 
     def delete(self) -> None:
         """Delete a finished job from the hub, with its result and its output files."""

@@ -70,6 +70,10 @@ dev_hub() {
     serve forge dev --listen 127.0.0.1:0 --agents 1 --cpus 16
 }
 
+plain_dev_hub() {
+    serve forge dev --listen 127.0.0.1:0
+}
+
 # A clone in which the demo has run. Nothing is installed, and compiling Rust fails.
 only_demo_build() {
     mkdir -p target/debug "$STATE/broken"
@@ -335,6 +339,10 @@ spare_project() {
 export_folder() {
     mkdir -p audit
     stand_in /mnt/audit/forge audit
+}
+
+cluster_certificate() {
+    cp "$(forge context list -o json | field "['data'][0]['ca']")" ca.pem
 }
 
 # A new hub has no whole segment to prune, so its log is split by hand.

@@ -7,6 +7,7 @@ mod job;
 mod live;
 mod pool;
 mod project;
+pub mod receipt;
 mod task;
 mod usage;
 mod verification;

@@ -35,6 +35,7 @@ struct Job {
     stage: Stage,
     /// The spec that the stage was planned from.
     spec: Arc<[u8]>,
+    spec_digest: Digest,
     adapter: &'static dyn Adapter,
     has_tasks: bool,
     uses_blobs: bool,
@@ -47,8 +48,9 @@ pub struct JobCache {
 }
 
 impl JobCache {
-    /// Returns the assignment for a lease, or `None` if the job is gone or this node has no adapter for it.
-    pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
+    /// Returns the digest of a lease's spec and its assignment, or `None` if the job is gone or this node has no adapter
+    /// for it.
+    pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<(Digest, Assign)> {
         let hub = &dispatcher.hub;
         let is_first_of_job = !self.jobs.contains_key(&lease.job);
         let (job, plan, shard) = self.job(hub, lease)?;
@@ -100,7 +102,7 @@ impl JobCache {
 
         let prefetch_timeout =
             |world: &World| world.scheduler.prefetch_timeout(world.jobs.get(lease.job)?, agent, lease);
-        Some(Assign {
+        let assign = Assign {
             lease,
             project: job.submitted.project,
             kind: job.submitted.kind.clone(),
@@ -114,7 +116,8 @@ impl JobCache {
             } else {
                 None
             },
-        })
+        };
+        Some((job.spec_digest, assign))
     }
 
     /// Returns the checks that read blobs, if the job uses any. They are slow, so they run outside the session task.
@@ -415,6 +418,7 @@ impl Job {
                 submitted: job.submitted.clone(),
                 stage: stage.clone(),
                 spec: stage.spec(&job.submitted).into(),
+                spec_digest: Digest::of(stage.spec(&job.submitted)),
                 adapter,
                 has_tasks: job.has_tasks(),
                 uses_blobs: job.uses_blobs(stage, adapter),

@@ -9,7 +9,8 @@ use forge_projections::Command;
 use forge_protocol::Checkpoint;
 use std::sync::Arc;
 
-/// Verifies a checkpoint and converts it to a fact. Returns `None` if it is unusable.
+/// Verifies a checkpoint, whose signature must cover `question`, and converts it to a fact. Returns `None` if it is
+/// unusable.
 ///
 /// # Errors
 /// A description of the protocol violation.
@@ -17,6 +18,7 @@ pub fn verify(
     hub: &Hub,
     (agent, epoch): (AgentId, Epoch),
     key: &[u8; 32],
+    question: Option<Digest>,
     checkpoint: Checkpoint,
 ) -> Result<Option<CheckpointReceived>, &'static str> {
     let Checkpoint { lease, cells, bytes: inline, signature } = checkpoint;
@@ -24,7 +26,7 @@ pub fn verify(
         return Err("checkpoint exceeds the maximum result size");
     }
     let digest = Digest::of(&inline);
-    if !forge_network::verify(key, &signing::checkpoint_message(agent, lease, cells, &digest), &signature) {
+    if !forge_network::verify(key, &signing::checkpoint_message(agent, lease, cells, &digest, question), &signature) {
         return Err("checkpoint has an invalid signature");
     }
     let checks = hub.read(|world| world.checkpoint_part(lease, cells, hub.adapters()).map(|part| part.check(&inline)));
@@ -34,7 +36,19 @@ pub fn verify(
         return Ok(None);
     };
     let LeaseId { job, shard, attempt } = lease;
-    Ok(Some(CheckpointReceived { job, agent, epoch, attempt, shard, cells, digest, inline, checks, signature }))
+    Ok(Some(CheckpointReceived {
+        job,
+        agent,
+        epoch,
+        attempt,
+        shard,
+        cells,
+        digest,
+        inline,
+        checks,
+        question,
+        signature,
+    }))
 }
 
 /// Validates the blobs that a checkpoint references, then records it. Checkpoints are best effort, so failures are only

@@ -345,7 +345,19 @@ impl<'a, C: Connection> Session<'a, C> {
         if self.checkpoint_pending || !self.machine.holds(checkpoint.lease) {
             return;
         }
-        match checkpoint::verify(self.hub, (self.agent, self.epoch), &self.key, checkpoint) {
+        // The session may not have heard yet that the lease has ended, and its question changes after that.
+        let lease = checkpoint.lease;
+        let Some(question) = self.hub.read(|world| {
+            if world.scheduler.leases().holds(self.agent, lease) {
+                world.question(lease, self.hub.adapters())
+            } else {
+                None
+            }
+        }) else {
+            return;
+        };
+        let question = self.names_questions().then_some(question);
+        match checkpoint::verify(self.hub, (self.agent, self.epoch), &self.key, question, checkpoint) {
             Ok(Some(fact)) => {
                 self.checkpoint_pending = true;
                 let recorded = checkpoint::record(self.dispatcher.clone(), fact);

@@ -3,7 +3,6 @@
 use super::attachment::Attachment;
 use super::packs::PackError;
 use forge_api::text;
-use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Checks, Digest, FailureCode, LeaseId, Place};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_projections::adapter::Fault;
@@ -38,6 +37,7 @@ pub(super) enum StreamResult<C: Connection> {
     /// A validated result, or the error that prevented validation.
     Checked {
         lease: LeaseId,
+        question: Option<Digest>,
         outcome: Result<(Vec<u8>, Checks), Fault>,
         attachment: Option<Attachment>,
     },
@@ -137,22 +137,9 @@ pub(super) fn explain_code(code: FailureCode) -> &'static str {
         FailureCode::NoAnswer => "the agent closed the stream without sending a result",
         FailureCode::TooLargeInline => "the result exceeds the 64 KiB limit for inline results",
         FailureCode::DigestMismatch => "the result does not match its digest",
+        FailureCode::QuestionMismatch => "the result answers other work than the agent was given",
         FailureCode::BlobUnreadable => "the hub could not read the blobs referenced by the result",
         _ => "the hub could not validate the result",
-    }
-}
-
-/// Checks that a result matches its digest and is small enough to store in the log.
-///
-/// # Errors
-/// The failure code.
-pub(super) fn check_size_and_digest(digest: &Digest, bytes: &[u8]) -> Result<(), FailureCode> {
-    if bytes.len() > INLINE_BYTES_MAX {
-        Err(FailureCode::TooLargeInline)
-    } else if Digest::of(bytes) != *digest {
-        Err(FailureCode::DigestMismatch)
-    } else {
-        Ok(())
     }
 }
 

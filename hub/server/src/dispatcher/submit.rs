@@ -92,5 +92,6 @@ fn delivery(d: forge_protocol::Delivery) -> forge_projections::Delivery {
         inline: Some(d.bytes),
         checks: d.checks,
         place: d.place,
+        question: d.question,
     }
 }

@@ -39,7 +39,7 @@ mod view;
 pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;
 pub use state::Services;
-pub use tls::{RestCa, RestTls, ServerCertificate, TlsError};
+pub use tls::{RestCa, RestTls, ServerCertificate, TlsError, receipts};
 
 use acceptor::Acceptor;
 use axum::Router;

@@ -7,6 +7,7 @@ use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
 use super::task_access::AccessCache;
+use super::tls::RestCa;
 use super::upload_queues::UploadQueues;
 use crate::budget::Budget;
 use crate::cluster::peers::Peers;
@@ -25,7 +26,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of concurrent short requests. Further ones get a 503.
@@ -51,6 +52,8 @@ pub struct Services {
     pub backups: Option<BackupSource>,
     /// `None` for an exported log.
     pub tunnels: Option<crate::dispatcher::Tunnels>,
+    /// The CA that signs receipts. `None` for an exported log.
+    pub ca: Option<watch::Receiver<RestCa>>,
     pub budget: Budget,
     pub history: History,
     pub past: Arc<PastStates>,

@@ -192,6 +192,7 @@ impl Node {
             blobs: blobs.clone(),
             backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR), metrics.clone())),
             tunnels: Some(Tunnels::new(&identity, dispatcher.clone())),
+            ca: Some(certificates.ca.subscribe()),
             history: History::new(hub.clone(), kv.clone()),
             past: PastStates::new(hub.clone(), budget.clone()),
             budget,

@@ -20,6 +20,7 @@ pub mod job_files;
 pub mod job_list;
 pub mod job_search;
 pub mod paging;
+pub mod receipt;
 pub mod shards;
 mod snapshot;
 pub mod tasks;

@@ -19,7 +19,12 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
             Some(fact) if can_extend(fact) => {
                 fact.shards.push(shard);
                 match fact.results.last_mut() {
-                    Some(run) if run.digest == delivery.digest && run.place == delivery.place => run.count += 1,
+                    Some(run)
+                        if (run.digest, run.place, run.question)
+                            == (delivery.digest, delivery.place, delivery.question) =>
+                    {
+                        run.count += 1
+                    }
                     _ => fact.results.push(run_of(delivery)),
                 }
             }
@@ -39,8 +44,8 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
 }
 
 fn run_of(delivery: &Delivery) -> ResultRun {
-    let Delivery { digest, bytes, place, .. } = *delivery;
-    ResultRun { count: 1, digest, inline: delivery.inline.clone(), bytes, place }
+    let Delivery { digest, bytes, place, question, .. } = *delivery;
+    ResultRun { count: 1, digest, inline: delivery.inline.clone(), bytes, place, question }
 }
 
 #[cfg(test)]
@@ -57,6 +62,7 @@ mod tests {
             inline: Some(bytes.to_vec()),
             checks: Checks::default(),
             place: None,
+            question: None,
         }
     }
 

@@ -161,6 +161,7 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
                 inline: Some(vec![]),
                 checks: Checks { bits: 0 },
                 place: None,
+                question: None,
             })
             .collect();
         let after = hub.read(|w| w.aggregation.chains()[agent].signed);

@@ -56,7 +56,11 @@ fn frames_and_hashes_match_the_golden_file() {
     let header = Header { magic: archive::MAGIC, cluster: Digest([6; 32]), before: batch.expected };
     let trailer = Trailer { batches: 1, events: batch.len(), head };
     let lease = LeaseId { job: JobId(1842), shard: 17, attempt: 2 };
-    let chain = signing::extend(&signing::START, lease, &Digest([7; 32]));
+    let chain = signing::extend(&signing::START, lease, &Digest([7; 32]), None);
+    let spec = Digest([5; 32]);
+    let question =
+        signing::Question { cluster: header.cluster, spec, kind: "null", adapter_version: 1, payload: &[1, 2] }
+            .digest();
     let values = [
         ("batch", frame),
         ("batch-without-events", nothing),
@@ -65,6 +69,8 @@ fn frames_and_hashes_match_the_golden_file() {
         ("archive-trailer", encode_trailer(&trailer)),
         ("result-chain", chain.to_vec()),
         ("signed-message", signing::message(AgentId(37), 307, &chain)),
+        ("question", question.0.to_vec()),
+        ("result-chain-with-question", signing::extend(&chain, lease, &Digest([7; 32]), Some(question)).to_vec()),
     ];
     compare("frames.txt", &values.map(|(name, bytes)| (name.to_string(), bytes)));
 }

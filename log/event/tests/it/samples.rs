@@ -91,7 +91,7 @@ fn submitted() -> JobSubmitted {
 fn received() -> ResultReceived {
     let run = |count, inline: Option<Vec<u8>>| {
         let place = if count == 1 { Some(forge_event::Place::Packed { pack: digest(8), offset: 300 }) } else { None };
-        ResultRun { count, digest: digest(7), bytes: 2, inline, place }
+        ResultRun { count, digest: digest(7), bytes: 2, inline, place, question: place.map(|_| digest(9)) }
     };
     ResultReceived {
         job: JobId(1842),
@@ -387,6 +387,7 @@ pub fn events() -> Vec<Event> {
             digest: digest(6),
             inline: vec![1, 2, 3],
             checks: Checks { bits: 0 },
+            question: Some(digest(9)),
             signature: [[7; 32], [8; 32]],
         }
         .into(),

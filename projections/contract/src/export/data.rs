@@ -267,11 +267,12 @@ event_data! { |e, cx|
     }
     CheckpointReceived "checkpoint.received" {
         job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, cells: u64, digest: Digest,
-        checks: Checks, inline: String = hex(&e.inline), signature: String,
+        checks: Checks, inline: String = hex(&e.inline), question: Option<Digest>, signature: String,
     }
     ResultReceived "result.received" {
         job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
         digests: Vec<Digest> = per_result(e, |run| run.digest),
+        questions: Option<Vec<Option<Digest>>> = Some(per_result(e, |run| run.question)),
         checks: Checks,
         bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
         inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),

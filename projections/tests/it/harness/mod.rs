@@ -305,7 +305,20 @@ impl Hub {
         let digest = Digest::of(&inline);
         let epoch = self.epoch(agent);
         let signature = [[0; 32]; 2];
-        CheckpointReceived { job, agent, epoch, attempt, shard, cells, digest, inline, checks, signature }.into()
+        CheckpointReceived {
+            job,
+            agent,
+            epoch,
+            attempt,
+            shard,
+            cells,
+            digest,
+            inline,
+            checks,
+            question: None,
+            signature,
+        }
+        .into()
     }
 
     /// Builds an agent's signature over its results up to position `upto`.

@@ -98,7 +98,7 @@ impl Arrivals {
         let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(CPUS));
         let offers = watch::Sender::new(self.offer.clone());
         let machine = AgentSession::new(id, 0, signing::START);
-        let mut agent = AgentState::new(machine, host, key.clone(), CPUS, offers.subscribe());
+        let mut agent = AgentState::new(machine, host, key.clone(), self.token.cluster, CPUS, offers.subscribe());
         let (orders, mut order) = watch::channel(Order::Run);
         loop {
             if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, self.any_hub())).await {

@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tempfile::TempDir;
 
 const AGENT: AgentId = AgentId(37);
+const CLUSTER: Digest = Digest([1; 32]);
+const SPEC: Digest = Digest([2; 32]);
 
 /// A hub that serves one connection at a time.
 struct FakeHub {
@@ -51,7 +53,7 @@ impl FakeHub {
 
     fn token(&self) -> String {
         let hubs = vec![self.address.clone()];
-        Token { kind: TokenKind::Agent, cluster: Digest([1; 32]), secret: Secret([5; 32]), hubs }.encode()
+        Token { kind: TokenKind::Agent, cluster: CLUSTER, secret: Secret([5; 32]), hubs }.encode()
     }
 
     async fn respond_to_enrolment(&self, response: HubToAgent) {
@@ -66,7 +68,7 @@ impl FakeHub {
 
     async fn enrol(&self, data: &Path) {
         let hubs = vec![self.address.clone()];
-        let enrolled = Enrolled { agent: AGENT, provider: ProviderId(12), cluster: Digest([1; 32]), hubs };
+        let enrolled = Enrolled { agent: AGENT, provider: ProviderId(12), cluster: CLUSTER, hubs };
         let token = self.token();
         let fleet = Fleet::default();
         let (response, ()) =
@@ -145,7 +147,7 @@ impl Session {
 
     async fn open(&self, assign: Assign) -> (SendStream, RecvStream) {
         let (mut send, recv) = self.connection.open_bi().await.expect("open a stream");
-        send.write_all(&frame::encode(&HubToAgent::Assign(assign))).await.expect("write");
+        send.write_all(&frame::encode(&HubToAgent::Question { spec: SPEC, assign })).await.expect("write");
         (send, recv)
     }
 
@@ -172,8 +174,8 @@ struct Log {
 }
 
 impl Log {
-    fn record(&mut self, lease: LeaseId, digest: Digest) -> u64 {
-        self.chain = signing::extend(&self.chain, lease, &digest);
+    fn record(&mut self, assign: &Assign, digest: Digest) -> u64 {
+        self.chain = signing::extend(&self.chain, assign.lease, &digest, Some(assign.question(CLUSTER, SPEC)));
         self.position += 1;
         self.position
     }
@@ -208,10 +210,7 @@ fn null_of(shard: ShardIndex, result_bytes: u32) -> Assign {
 
 async fn result_of(recv: &mut RecvStream, assembler: &mut Assembler) -> (Digest, Vec<u8>) {
     match read(recv, assembler).await {
-        AgentToHub::Result { digest, bytes } => {
-            assert_eq!(Digest::of(&bytes), digest);
-            (digest, bytes)
-        }
+        AgentToHub::Answer { bytes, .. } => (Digest::of(&bytes), bytes),
         other => panic!("expected a result, got {other:?}"),
     }
 }
@@ -241,7 +240,7 @@ async fn shards_are_acknowledged_and_signed_before_the_agent_leaves() {
     for (shard, (send, recv)) in &mut streams {
         let (digest, bytes) = result_of(recv, &mut Assembler::new()).await;
         assert_eq!(bytes, b"");
-        let position = log.record(lease(*shard), digest);
+        let position = log.record(&null(*shard), digest);
         acknowledge(send, position).await;
     }
     session.signed(&mut log, key_of(&folder)).await;
@@ -309,7 +308,10 @@ async fn reconnected_agent_keeps_its_leases() {
     let mut second = Session::accept(&hub).await;
     assert_eq!(second.hello.unacknowledged, [(lease(1), digest)]);
     assert_eq!(second.hello.held, [lease(2)]);
-    let recorded = LeaseState::Recorded { position: log.record(lease(1), digest), outcome: ResultOutcome::Accepted };
+    let recorded = LeaseState::Recorded {
+        position: log.record(&assign("gate", 1, vec![7]), digest),
+        outcome: ResultOutcome::Accepted,
+    };
     second.welcome(&log, vec![(lease(2), LeaseState::Live), (lease(1), recorded)]).await;
     let (mut send, mut recv) = second.open(assign("gate", 2, vec![8])).await;
     let mut assembler = Assembler::new();
@@ -317,7 +319,7 @@ async fn reconnected_agent_keeps_its_leases() {
     opened.fetch_or(1 << 8, Ordering::SeqCst);
     let (digest, bytes) = result_of(&mut recv, &mut assembler).await;
     assert_eq!(bytes, [8]);
-    acknowledge(&mut send, log.record(lease(2), digest)).await;
+    acknowledge(&mut send, log.record(&assign("gate", 2, vec![8]), digest)).await;
     second.signed(&mut log, key_of(&folder)).await;
     assert_eq!(starts.load(Ordering::SeqCst), 2);
     agent.stop();
@@ -344,11 +346,11 @@ async fn unread_result_does_not_block_other_streams() {
     // Read in reverse order to show that the streams are independent.
     for (shard, (send, recv)) in streams.iter_mut().rev() {
         let (digest, _) = result_of(recv, &mut Assembler::new()).await;
-        acknowledge(send, log.record(lease(*shard), digest)).await;
+        acknowledge(send, log.record(&null_of(*shard, 20_000), digest)).await;
     }
     let (digest, bytes) = result_of(&mut stalled, &mut half).await;
     assert_eq!(bytes.len(), 20_000);
-    acknowledge(&mut stalled_send, log.record(lease(0), digest)).await;
+    acknowledge(&mut stalled_send, log.record(&null_of(0, 20_000), digest)).await;
     session.signed(&mut log, key_of(&folder)).await;
     agent.stop();
     agent.ended().await;
@@ -427,8 +429,7 @@ async fn hub_with_another_key_is_rejected() {
     let other = FakeHub::start(6);
     let folder = folder();
     let address = HubAddress { public_key: other.address.public_key, ..hub.address.clone() };
-    let token =
-        Token { kind: TokenKind::Agent, cluster: Digest([1; 32]), secret: Secret([5; 32]), hubs: vec![address] };
+    let token = Token { kind: TokenKind::Agent, cluster: CLUSTER, secret: Secret([5; 32]), hubs: vec![address] };
     let token = token.encode();
     let rejected = async {
         while let Some(incoming) = hub.endpoint.accept().await {

@@ -70,6 +70,13 @@ pub enum Verb {
         #[arg(long, value_name = "FILE", conflicts_with_all = ["save", "failed", "checkpoints"])]
         plot: Option<PathBuf>,
     },
+    /// Save a finished job's signed receipt, which anyone can check with `forge audit receipt`
+    Receipt {
+        /// Job ID, name, or `last`
+        id: String,
+        /// Destination path, or `-` for stdout (default: ID.receipt.json)
+        file: Option<PathBuf>,
+    },
     /// List a job's events, or export them as an OpenTelemetry trace
     Events(events::Events),
     /// List a job's shards
@@ -213,6 +220,9 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
             wait(session, &ids, &filters).await
         }
         Verb::Result { id, save, failed, .. } => result(session, &id, save, failed).await,
+        Verb::Receipt { id, file } => {
+            super::receipt::save(session, "jobs", &ids::JOB.find(&session.client, &id).await?, file).await
+        }
         Verb::Events(options) => events::run(session, options).await,
         Verb::Shards { id, state, limit } => {
             let id = ids::JOB.find(&session.client, &id).await?;

@@ -2,7 +2,7 @@
 //!
 //! Starts three hub nodes and four agents, one of them dishonest, and kills the leader while the job is running. The
 //! hub must detect and remove the dishonest agent. The demo then reruns the job on a fresh single-node cluster,
-//! compares the two results bit for bit, and replays the log offline.
+//! compares the two results bit for bit, replays the log offline, and forges it to show that the audit notices.
 //! With a command, it runs the user's own [`program`] instead.
 
 mod checks;

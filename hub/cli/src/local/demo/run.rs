@@ -1,14 +1,16 @@
 //! The steps of the demo.
 
-use super::checks::{CALL, Failed, black_scholes, expect, parse, tamper_with_credit};
+use super::checks::{CALL, Failed, black_scholes, drop_job, expect, forge, parse, raise_credit, raise_strike};
 use super::{DemoOptions, Fault, program};
-use crate::local::offline;
+use crate::local::offline::{self, Expected};
 use crate::terminal::output;
 use anyhow::{Context, Result, anyhow};
 use forge_adapters::monte_carlo::result::MonteCarloResult;
 use forge_api::agent::{Agent, TrustLevel, TrustReason};
 use forge_api::job::{Job, JobState};
 use forge_client::{Client, Request};
+use forge_hub::ingress::receipts;
+use forge_hub::node::data_dir::CA_FILE;
 use forge_local_cluster::{AgentOptions, Executable, LocalCluster, wait_for_success};
 use forge_projections::replay::FaultCode;
 use serde_json::{Value, json};
@@ -111,6 +113,9 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
         "{id} succeeded after {:.1} s; rerunning it on a fresh single-node cluster",
         started.elapsed().as_secs_f64()
     ));
+    let envelope = client.send(Request::get(format!("/v1/jobs/{id}/receipt"))).await?.bytes;
+    let ca_pem = std::fs::read_to_string(cluster.node(&leader)?.directory.join(CA_FILE))?;
+    let receipt = Expected::Receipt(receipts::open(&envelope, &ca_pem).context("checking the job's receipt")?);
     let export = directory.join("demo.forge");
     std::fs::write(&export, client.export_log().await?).with_context(|| format!("writing {}", export.display()))?;
     drop(cluster);
@@ -119,7 +124,7 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
     if let Some(fault) = options.fault {
         inject(fault, &mut result, &mut digest, &export)?;
     }
-    let line = check(&finished_job, &result, &digest, &reference, &export, started)?;
+    let line = check(&finished_job, &result, &digest, &reference, (&export, &receipt), started)?;
     match &reason_for_removal {
         Some(reason) => {
             print_progress(&format!("the hub removed {dishonest}: {reason}"));
@@ -127,7 +132,26 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
         }
         None => print_progress(&format!("the job was too small for {dishonest} to receive any shards")),
     }
+    expose_forgeries(&export, &receipt)?;
     Ok(format!("{line} caught={}", u8::from(reason_for_removal.is_some())))
+}
+
+/// Forges the export in two ways. The agents' signatures expose one of them, and only the job's receipt the other.
+fn expose_forgeries(export: &Path, receipt: &Expected) -> Result<()> {
+    let genuine = std::fs::read(export).context("reading the export")?;
+    let file = export.with_file_name("forged.forge");
+    let forgeries = [
+        ("changed the strike to 190", forge(&genuine, raise_strike)?, None),
+        ("removed the job", forge(&genuine, drop_job)?, Some(receipt)),
+    ];
+    for (what, forged, expected) in forgeries {
+        std::fs::write(&file, forged).context("writing the forged export")?;
+        let report = offline::check(&file, expected, None).map_err(|error| anyhow!("{error}"))?;
+        let fault = report.fault.ok_or_else(|| Failed::new("forgery", what, "expected the audit to fail"))?;
+        print_progress(&format!("{what} in a copy of the log, and recomputed all hashes"));
+        print_progress(&format!("  caught: {}", fault.detail));
+    }
+    Ok(())
 }
 
 /// Checks that the dishonest agent was removed, and returns the reason. Returns `None` if it never got a shard.
@@ -190,7 +214,7 @@ fn inject(fault: Fault, result: &mut [u8], digest: &mut String, export: &Path) -
             std::fs::write(export, bytes).context("writing the export")?;
         }
         Fault::Credit => {
-            let forged = tamper_with_credit(&std::fs::read(export).context("reading the export")?)?;
+            let forged = forge(&std::fs::read(export).context("reading the export")?, raise_credit)?;
             std::fs::write(export, forged).context("writing the export")?;
         }
     }
@@ -203,7 +227,7 @@ fn check(
     result: &[u8],
     digest: &str,
     reference: &[u8],
-    export: &Path,
+    (export, receipt): (&Path, &Expected),
     started: Instant,
 ) -> Result<String, Failed> {
     let [computed_digest, reference_digest] =
@@ -224,8 +248,8 @@ fn check(
     let seen = format!("{price} ± {stderr}");
     expect(is_near, "price", seen, format!("{exact} within 4 standard errors"))?;
 
-    let report =
-        offline::check(export, None).map_err(|e| Failed::new("log", e.to_string(), "expected a readable export"))?;
+    let report = offline::check(export, Some(receipt), None)
+        .map_err(|e| Failed::new("log", e.to_string(), "expected a readable export"))?;
     let events = report.world.head.events;
     let rederived = report.rederived;
     print_progress(&format!("replayed the log offline: {events} events, {rederived} decisions re-derived"));

@@ -6,6 +6,8 @@ use super::*;
 use crate::message::EndReason;
 use alloc::vec;
 
+const QUESTION: Digest = Digest([7; 32]);
+
 fn lease(shard: ShardIndex) -> LeaseId {
     LeaseId { job: JobId(9), shard, attempt: 1 }
 }
@@ -21,29 +23,29 @@ fn up() -> AgentSession {
 }
 
 fn deliver(agent: &mut AgentSession, shard: ShardIndex) {
-    assert_eq!(agent.handle_assign(lease(shard)), AssignAction::Run);
+    assert_eq!(agent.handle_assign(lease(shard), QUESTION), AssignAction::Run);
     assert!(agent.handle_finished(lease(shard), AttemptOutcome::of(vec![shard as u8])));
 }
 
 fn chain_over(shards: &[ShardIndex]) -> [u8; 32] {
     shards.iter().fold(signing::START, |h, s| {
         let digest = Digest::of(&[*s as u8]);
-        signing::extend(&h, lease(*s), &digest)
+        signing::extend(&h, lease(*s), &digest, Some(QUESTION))
     })
 }
 
 #[test]
 fn lease_is_not_computed_again_after_a_reconnect() {
     let mut agent = up();
-    assert_eq!(agent.handle_assign(lease(1)), AssignAction::Run);
+    assert_eq!(agent.handle_assign(lease(1), QUESTION), AssignAction::Run);
     deliver(&mut agent, 2);
     agent.handle_disconnected();
     let hello = agent.hello(1, Capabilities::default());
     assert_eq!((hello.held, hello.unacknowledged.len()), (vec![lease(1)], 1));
     let live = vec![(lease(1), LeaseState::Live), (lease(2), LeaseState::Live)];
     assert_eq!(agent.handle_welcome(&welcome(0, signing::START, live), Now(5)), Ok(vec![]));
-    assert_eq!(agent.handle_assign(lease(1)), AssignAction::AlreadyRunning);
-    assert_eq!(agent.handle_assign(lease(2)), AssignAction::SendOutcome);
+    assert_eq!(agent.handle_assign(lease(1), QUESTION), AssignAction::AlreadyRunning);
+    assert_eq!(agent.handle_assign(lease(2), QUESTION), AssignAction::SendOutcome);
 }
 
 #[test]
@@ -89,12 +91,12 @@ fn new_incarnation_replaces_the_chain_and_ends_all_leases() {
     (1..=3).for_each(|s| deliver(&mut agent, s));
     agent.handle_ack(lease(1), 1, Now(1)).expect("ack");
     agent.handle_ack(lease(2), 2, Now(1)).expect("ack");
-    agent.handle_assign(lease(4));
+    agent.handle_assign(lease(4), QUESTION);
     agent.handle_disconnected();
     let restored = Welcome { incarnation: EventIndex(900), signed: 0, ..welcome(1, chain_over(&[1]), vec![]) };
     assert_eq!(agent.handle_welcome(&restored, Now(2)), Ok(vec![lease(3), lease(4)]));
     assert_eq!(agent.poll_signature(Now(2)), Some(SignatureDue { upto: 1, head: chain_over(&[1]) }));
-    assert_eq!(agent.handle_assign(lease(3)), AssignAction::Run, "the old result must not be sent");
+    assert_eq!(agent.handle_assign(lease(3), QUESTION), AssignAction::Run, "the old result must not be sent");
     let shorter = Welcome { position: 0, chain: signing::START, ..restored };
     assert!(agent.handle_welcome(&shorter, Now(3)).is_err(), "an incarnation excuses a shorter chain only once");
 }
@@ -122,7 +124,7 @@ fn position_is_assigned_only_once() {
 #[test]
 fn agent_signs_after_256_results_or_one_second() {
     let mut agent = up();
-    agent.handle_assign(lease(0));
+    agent.handle_assign(lease(0), QUESTION);
     for shard in 1..=255 {
         deliver(&mut agent, shard);
         agent.handle_ack(lease(shard), u64::from(shard), Now(10)).expect("ack");
@@ -150,7 +152,7 @@ fn idle_agent_signs_at_once_the_first_time_and_then_after_20_ms() {
 #[test]
 fn busy_agent_signs_a_new_job_at_once_the_first_time_and_then_after_250_ms() {
     let mut agent = up();
-    agent.handle_assign(LeaseId { job: JobId(8), shard: 0, attempt: 1 });
+    agent.handle_assign(LeaseId { job: JobId(8), shard: 0, attempt: 1 }, QUESTION);
     deliver(&mut agent, 1);
     agent.handle_ack(lease(1), 1, Now(5)).expect("ack");
     assert_eq!(agent.poll_signature(Now(5)).map(|s| s.upto), Some(1));
@@ -164,7 +166,7 @@ fn each_of_a_series_of_small_jobs_is_signed_at_once() {
     let mut agent = up();
     for n in 1..=3 {
         let lease = LeaseId { job: JobId(n), shard: 0, attempt: 1 };
-        agent.handle_assign(lease);
+        agent.handle_assign(lease, QUESTION);
         agent.handle_finished(lease, AttemptOutcome::of(vec![]));
         agent.handle_ack(lease, n, Now(n)).expect("ack");
         assert_eq!(agent.poll_signature(Now(n)).map(|s| s.upto), Some(n));
@@ -174,7 +176,7 @@ fn each_of_a_series_of_small_jobs_is_signed_at_once() {
 #[test]
 fn cancelled_attempt_leaves_no_result() {
     let mut agent = up();
-    agent.handle_assign(lease(1));
+    agent.handle_assign(lease(1), QUESTION);
     assert!(agent.handle_cancel(lease(1)));
     assert!(!agent.handle_finished(lease(1), AttemptOutcome::of(vec![])));
     assert_eq!(agent.outcome(lease(1)), None);
@@ -183,12 +185,12 @@ fn cancelled_attempt_leaves_no_result() {
 #[test]
 fn failure_is_reported_until_it_is_recorded() {
     let mut agent = up();
-    agent.handle_assign(lease(1));
+    agent.handle_assign(lease(1), QUESTION);
     agent.handle_finished(lease(1), AttemptOutcome::Failed { code: FailureCode::BadPayload, detail: "".into() });
     agent.handle_disconnected();
     assert_eq!(agent.hello(1, Capabilities::default()).held, [lease(1)]);
     agent.handle_welcome(&welcome(0, signing::START, vec![(lease(1), LeaseState::Live)]), Now(1)).expect("welcome");
-    assert_eq!(agent.handle_assign(lease(1)), AssignAction::SendOutcome);
+    assert_eq!(agent.handle_assign(lease(1), QUESTION), AssignAction::SendOutcome);
     agent.handle_failure_recorded(lease(1));
     assert!(agent.is_idle());
 }

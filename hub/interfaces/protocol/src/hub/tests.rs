@@ -10,7 +10,14 @@ fn lease(shard: ShardIndex) -> LeaseId {
 }
 
 fn delivery(shard: ShardIndex) -> Delivery {
-    Delivery { lease: lease(shard), digest: Digest::of(&[]), bytes: vec![], checks: Checks::default(), place: None }
+    Delivery {
+        lease: lease(shard),
+        digest: Digest::of(&[]),
+        bytes: vec![],
+        checks: Checks::default(),
+        place: None,
+        question: None,
+    }
 }
 
 fn accepted(batch: &Submission, first: u64) -> LeaderReply {

@@ -87,14 +87,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
         ("result", AgentToHub::Result { digest: Digest::of(b"xyz"), bytes: b"xyz".to_vec() }),
-        (
-            "result_with_attachment",
-            AgentToHub::ResultWithAttachment {
-                digest: Digest::of(b"x"),
-                bytes: b"x".into(),
-                attachment: b"log".into(),
-            },
-        ),
+        ("answer", AgentToHub::Answer { question: Digest([5; 32]), bytes: b"x".into(), attachment: b"log".into() }),
         ("failed", AgentToHub::Failed { code: "bad_payload".into(), detail: "cut short".into() }),
         (
             "checkpoint",
@@ -167,7 +160,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("signature_rejected", HubToAgent::SignatureRejected { position: 300 }),
         ("enrolled", HubToAgent::Enrolled(enrolled)),
         ("enrol_rejected", HubToAgent::EnrolRejected(EnrolRejection::Spent)),
-        ("assign", HubToAgent::Assign(assign)),
+        ("assign", HubToAgent::Assign(assign.clone())),
         ("ack", HubToAgent::Ack { position: 301, outcome: ResultOutcome::Rejected(ResultRejection::Duplicate) }),
         ("failure_recorded", HubToAgent::FailureRecorded),
         ("cancel", HubToAgent::Cancel { reason: CancelReason::Revoked(RevokeReason::Raced) }),
@@ -180,6 +173,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
         ("hand_back", HubToAgent::HandBack(vec![lease()])),
         ("salvage_ack", HubToAgent::SalvageAck { lease: lease() }),
+        ("question", HubToAgent::Question { spec: Digest([5; 32]), assign }),
     ]
 }
 

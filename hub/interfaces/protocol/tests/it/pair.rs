@@ -60,7 +60,7 @@ impl Leader {
             let (position, _) = *self.recorded.entry(d.lease).or_insert_with(|| {
                 assert!(self.live.remove(&d.lease).is_some(), "{} was delivered without a lease", d.lease);
                 self.position += 1;
-                self.chain = signing::extend(&self.chain, d.lease, &d.digest);
+                self.chain = signing::extend(&self.chain, d.lease, &d.digest, d.question);
                 self.heads.insert(self.position, self.chain);
                 (self.position, d.digest)
             });
@@ -171,17 +171,17 @@ impl Rig {
     }
 
     fn response(&mut self, lease: LeaseId) {
-        if let Some(outcome @ AttemptOutcome::Result { .. }) = self.agent.outcome(lease) {
-            self.to_hub.push_back((lease, outcome.to_message()));
+        if let Some(answer @ AgentToHub::Answer { .. }) = self.agent.outcome_message(lease) {
+            self.to_hub.push_back((lease, answer));
         }
     }
 
     fn step_agent(&mut self) {
         if let Some((lease, message)) = self.to_agent.pop_front() {
             match message {
-                HubToAgent::Assign(_) => {
+                HubToAgent::Question { spec, assign } => {
                     assert!(self.streams.insert(lease), "duplicate stream for an attempt");
-                    match self.agent.handle_assign(lease) {
+                    match self.agent.handle_assign(lease, assign.question(Digest::default(), spec)) {
                         AssignAction::Run => {
                             *self.computed.entry(lease).or_default() += 1;
                             self.running.push(lease);
@@ -211,8 +211,17 @@ impl Rig {
 
     fn step_hub(&mut self) {
         let Some(hub) = self.hub.as_mut() else { return };
-        if let Some((lease, AgentToHub::Result { digest, bytes })) = self.to_hub.pop_front() {
-            assert!(hub.handle_result(Delivery { lease, digest, bytes, checks: Checks::default(), place: None }));
+        if let Some((lease, AgentToHub::Answer { question, bytes, .. })) = self.to_hub.pop_front() {
+            let digest = Digest::of(&bytes);
+            let question = Some(question);
+            assert!(hub.handle_result(Delivery {
+                lease,
+                digest,
+                bytes,
+                checks: Checks::default(),
+                place: None,
+                question
+            }));
         }
         if self.rng.next(4) == 0 {
             for lease in self.leader.assign() {
@@ -252,7 +261,7 @@ impl Rig {
                         blobs: None,
                         task: None,
                     };
-                    self.to_agent.push_back((lease, HubToAgent::Assign(assign)));
+                    self.to_agent.push_back((lease, HubToAgent::Question { spec: Digest([1; 32]), assign }));
                 }
                 Action::Ack { lease, position, outcome } => {
                     self.to_agent.push_back((lease, HubToAgent::Ack { position, outcome }));

@@ -5,12 +5,16 @@ use crate::dispatcher::attachment::Attachment;
 use crate::dispatcher::packs::PackError;
 use crate::dispatcher::streams::{self, StreamResult, decode_response};
 use forge_adapters::command::TaskResult;
+use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode, LeaseId, LostReason};
 use forge_network::{Connection, StreamSender};
 use forge_protocol::{AgentToHub, CancelReason, CloseCode, Delivery, HubToAgent, frame};
 use futures::future::FutureExt;
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// The first cluster format whose agents sign the question together with their answer.
+const QUESTION_FORMAT_MIN: u8 = 3;
 
 /// The send half of a running attempt's stream.
 pub(super) struct Stream<C: Connection> {
@@ -19,15 +23,22 @@ pub(super) struct Stream<C: Connection> {
 }
 
 impl<C: Connection> Session<'_, C> {
+    /// Returns whether the agent signs the question together with its answer.
+    pub(super) fn names_questions(&self) -> bool {
+        self.format >= QUESTION_FORMAT_MIN
+    }
+
     /// Opens a stream for a lease and sends its assignment: at once if flow control allows, or else in the background.
     pub(super) fn open(&mut self, lease: LeaseId) {
-        let Some(assign) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
+        let Some((spec, assign)) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
             tracing::error!(%lease, "failed to build assignment");
             self.fail(lease, FailureCode::NotDispatchable);
             return;
         };
+        let message =
+            if self.names_questions() { HubToAgent::Question { spec, assign } } else { HubToAgent::Assign(assign) };
         self.frame_buffer.clear();
-        frame::append(&HubToAgent::Assign(assign), &mut self.frame_buffer);
+        frame::append(&message, &mut self.frame_buffer);
         match self.connection.open_stream().now_or_never() {
             Some(Ok((send, recv))) => self.assign(lease, send, recv),
             // The connection is lost, which the control stream will report.
@@ -104,9 +115,9 @@ impl<C: Connection> Session<'_, C> {
                 }
             }
             StreamResult::Received { lease, bytes } => self.handle_response(lease, &bytes),
-            StreamResult::Checked { lease, outcome: Ok((bytes, checks)), attachment } => {
+            StreamResult::Checked { lease, question, outcome: Ok((bytes, checks)), attachment } => {
                 let digest = Digest::of(&bytes);
-                self.deliver(Delivery { lease, digest, bytes, checks, place: None }, attachment);
+                self.deliver(Delivery { lease, digest, bytes, checks, place: None, question }, attachment);
             }
             // Keep this fault's own text, which says how much memory the check needed, instead of a standard message.
             // The client needs it if the failure recurs and ends the job.
@@ -136,9 +147,18 @@ impl<C: Connection> Session<'_, C> {
     /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
         match decode_response(bytes) {
-            Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes, None),
-            Ok(Some(AgentToHub::ResultWithAttachment { digest, bytes, attachment })) => {
-                self.handle_result(lease, digest, bytes, Some(Attachment::new(attachment)));
+            Ok(Some(AgentToHub::Result { digest, bytes })) if Digest::of(&bytes) != digest => {
+                self.fail(lease, FailureCode::DigestMismatch);
+            }
+            Ok(Some(AgentToHub::Result { bytes, .. })) => self.handle_result(lease, None, bytes, None),
+            Ok(Some(AgentToHub::Answer { question, bytes, attachment })) => {
+                // An answer to another question would make the whole log fail its audit.
+                let asked = self.hub.read(|world| world.question(lease, self.hub.adapters()));
+                if asked.is_some_and(|asked| asked != question) {
+                    return self.fail(lease, FailureCode::QuestionMismatch);
+                }
+                let attachment = if attachment.is_empty() { None } else { Some(Attachment::new(attachment)) };
+                self.handle_result(lease, Some(question), bytes, attachment);
             }
             Ok(Some(AgentToHub::Failed { code, detail })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
@@ -154,10 +174,17 @@ impl<C: Connection> Session<'_, C> {
 
     /// Validates a result and passes it to the state machine. Checks that have to read blobs run in the background
     /// first.
-    fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>, attachment: Option<Attachment>) {
-        let intact = streams::check_size_and_digest(&digest, &bytes);
-        let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes, attachment.as_ref()));
-        let checks = match checks {
+    fn handle_result(
+        &mut self,
+        lease: LeaseId,
+        question: Option<Digest>,
+        bytes: Vec<u8>,
+        attachment: Option<Attachment>,
+    ) {
+        if bytes.len() > INLINE_BYTES_MAX {
+            return self.fail(lease, FailureCode::TooLargeInline);
+        }
+        let checks = match self.jobs.check(self.hub, lease, &bytes, attachment.as_ref()) {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
         };
@@ -174,9 +201,10 @@ impl<C: Connection> Session<'_, C> {
             && let Some(blob_checks) = self.jobs.blob_checks(self.hub, lease, attachment.clone())
         {
             let checking = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
-            self.push(checking.map(move |outcome| StreamResult::Checked { lease, outcome, attachment }));
+            self.push(checking.map(move |outcome| StreamResult::Checked { lease, question, outcome, attachment }));
         } else {
-            self.deliver(Delivery { lease, digest, bytes, checks, place: None }, attachment);
+            let digest = Digest::of(&bytes);
+            self.deliver(Delivery { lease, digest, bytes, checks, place: None, question }, attachment);
         }
     }
 

@@ -31,6 +31,7 @@ mod project_retention;
 mod projects;
 mod providers;
 mod pruning;
+mod receipts;
 mod result;
 mod retention;
 mod shards;
@@ -85,6 +86,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(job_changes::retry))
         .routes(routes!(tasks::disputes::list))
         .routes(routes!(result::show))
+        .routes(routes!(receipts::of_job))
         .routes(routes!(convergence::show))
         .routes(routes!(events::all))
         .routes(routes!(tasks::list, tasks::additions::add))
@@ -123,6 +125,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(users::show, users::change, users::remove))
         .routes(routes!(providers::create, providers::list))
         .routes(routes!(providers::show))
+        .routes(routes!(receipts::of_provider))
         .routes(routes!(payouts::request))
         .routes(routes!(payouts::list))
         .routes(routes!(payouts::confirm))

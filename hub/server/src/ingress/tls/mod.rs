@@ -1,5 +1,6 @@
-//! TLS for REST: the cluster's CA, and the certificate that a node serves, which it issues itself or is given.
+//! TLS for REST: the cluster's CA, which also signs receipts, and the certificate that a node serves, which it issues itself or is given.
 
+pub mod receipts;
 #[cfg(test)]
 mod tests;
 mod x509;

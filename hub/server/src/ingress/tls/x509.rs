@@ -17,6 +17,8 @@ pub struct Certificate {
     pub issuer: Vec<u8>,
     pub subject: Vec<u8>,
     pub public_key: Vec<u8>,
+    /// The public key alone, without its algorithm.
+    pub key_bits: Vec<u8>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
     /// Whether this certificate may sign other certificates.
@@ -37,6 +39,7 @@ impl Certificate {
             issuer: body.issuer().to_der()?,
             subject: body.subject().to_der()?,
             public_key: body.subject_public_key_info().to_der()?,
+            key_bits: body.subject_public_key_info().subject_public_key.raw_bytes().to_vec(),
             not_before: timestamp(body.validity().not_before),
             not_after: timestamp(body.validity().not_after),
             is_ca: may_sign && constraints.is_some_and(|(_, constraints)| constraints.ca),

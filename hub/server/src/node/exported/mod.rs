@@ -74,6 +74,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         blobs: BlobStore::new(hub.clone(), Arc::new(Identity::generate()), transport, None, None),
         backups: None,
         tunnels: None,
+        ca: None,
         history: History::new(hub.clone(), None),
         past: PastStates::new(hub.clone(), budget.clone()),
         budget,

@@ -8,6 +8,7 @@ mod captions;
 mod checkpoints;
 mod differences;
 pub mod disputes;
+pub(super) mod fingerprints;
 pub mod invocation;
 pub mod logs;
 pub mod order;
@@ -21,4 +22,4 @@ pub mod workdir;
 
 pub use stored::{StoredTasks, unreadable_job};
 pub use table::TaskTable;
-pub(super) use table::running_task;
+pub(super) use table::{Rows, running_task};

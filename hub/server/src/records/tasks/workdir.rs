@@ -2,11 +2,12 @@
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::records::JobSnapshot;
-use crate::records::blobs::blob_problem;
+use crate::records::blobs::{blob_problem, lost};
 use crate::requester::Requester;
 use forge_adapters::command::{ClientPaths, Spec, TreeEntry};
 use forge_api::change::RETRY_OF;
 use forge_api::saving::{SavingRule, WorkdirChanges};
+use forge_api::task::TaskOutput;
 use forge_api::{Code, Problem};
 use forge_event::JobId;
 use forge_projections::adapter::MemoryCause;
@@ -22,7 +23,7 @@ const DELETED_MAX: usize = 100;
 /// An estimate of the memory for each path that the rule knows, and for each file of a page.
 const PATH_BYTES: usize = 128;
 const FILE_BYTES: usize = 1024;
-const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with fewer output files" };
+pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with fewer output files" };
 
 /// The parameters of `GET /v1/jobs/{id}/changes`.
 #[derive(Clone, Copy)]
@@ -56,6 +57,28 @@ pub async fn changes(requester: &Requester, job: &JobSnapshot, query: Query) -> 
         earlier_files.truncate(RETRIED_FILES_MAX);
     }
     table.query(requester, move |rows| page(rows, query, own, &earlier_files)).await
+}
+
+/// Visits the changes that a job's owner gets by saving them to an empty folder.
+///
+/// # Errors
+/// If a task's list of files is lost or cannot be read, or any error from `visit`.
+pub(super) fn for_each_saved(
+    rows: Rows<'_>,
+    mut visit: impl FnMut(TaskOutput) -> Result<(), Problem>,
+) -> Result<(), Problem> {
+    let mut next_task = Some(0);
+    while let Some(first_task) = next_task {
+        let query = Query { first_task, is_failed_only: false, honours_outputs: false, is_strict: false };
+        let own = true;
+        let page = page(rows, query, own, &[])?;
+        if let Some(task) = page.lost_tasks.first() {
+            return Err(lost(format!("the cluster has lost the list of the files of task {task}")));
+        }
+        page.files.into_iter().filter(|change| change.refusal.is_none()).try_for_each(|change| visit(change.output))?;
+        next_task = page.next_task;
+    }
+    Ok(())
 }
 
 fn retried_job(job: &Job) -> Option<JobId> {

@@ -23,6 +23,7 @@ struct Shared {
     machine: AgentSession,
     control: SendStream,
     key: Identity,
+    cluster: Digest,
     /// The clock in milliseconds. Each acknowledgement advances it far enough that a signature is due.
     now: u64,
 }
@@ -64,7 +65,7 @@ impl TestHub {
             panic!("expected Welcome")
         };
         machine.handle_welcome(&welcome, Now(0)).expect("a new agent");
-        let shared = Arc::new(Mutex::new(Shared { machine, control, key, now: 0 }));
+        let shared = Arc::new(Mutex::new(Shared { machine, control, key, cluster: self.handle.cluster(), now: 0 }));
         let (release, released) = oneshot::channel();
         let (half, stalled) = oneshot::channel();
         let work = tokio::spawn(work(connection.clone(), recv, shared, (half, released)));
@@ -92,16 +93,18 @@ async fn work(connection: Connection, _control: RecvStream, shared: Arc<Mutex<Sh
 /// Handles one shard from assignment to signature.
 async fn attempt(mut send: SendStream, mut recv: RecvStream, shared: Arc<Mutex<Shared>>, stall: Option<Stall>) {
     let mut assembler = Assembler::new();
-    let HubToAgent::Assign(assign) = read(&mut recv, &mut assembler).await else { panic!("expected Assign") };
+    let HubToAgent::Question { spec, assign } = read(&mut recv, &mut assembler).await else {
+        panic!("expected Question")
+    };
     let payload = forge_adapters::null::Payload::decode(&assign.payload).expect("decode the payload");
     let bytes = vec![0; payload.result_bytes as usize];
-    let digest = Digest::of(&bytes);
-    {
+    let result = {
         let mut shared = shared.lock().await;
-        assert_eq!(shared.machine.handle_assign(assign.lease), AssignAction::Run);
-        assert!(shared.machine.handle_finished(assign.lease, AttemptOutcome::of(bytes.clone())));
-    }
-    let result = frame::encode(&AgentToHub::Result { digest, bytes });
+        let question = assign.question(shared.cluster, spec);
+        assert_eq!(shared.machine.handle_assign(assign.lease, question), AssignAction::Run);
+        assert!(shared.machine.handle_finished(assign.lease, AttemptOutcome::of(bytes)));
+        frame::encode(&shared.machine.outcome_message(assign.lease).expect("the shard has finished"))
+    };
     let (first, rest) = result.split_at(result.len() / 2);
     send.write_all(first).await.expect("write");
     if let Some((half, released)) = stall {

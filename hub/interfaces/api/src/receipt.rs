@@ -1,0 +1,217 @@
+//! Receipts: what a cluster states about a finished job or a provider's balance, in a form that anyone can check.
+//!
+//! A receipt is an [in-toto statement](https://in-toto.io/Statement/v1) in a
+//! [DSSE envelope](https://github.com/secure-systems-lab/dsse). `hub/docs/reference/audit.md` describes its fields.
+
+use crate::agent::Provider;
+use crate::job::JobState;
+use crate::tree::{FileEntry, FileType};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use forge_event::Digest;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
+use utoipa::ToSchema;
+
+const PAYLOAD_TYPE: &str = "application/vnd.in-toto+json";
+const STATEMENT_TYPE: &str = "https://in-toto.io/Statement/v1";
+const PREDICATE_TYPE: &str = "urn:forge-hub:receipt:v1";
+
+/// A signed receipt, as a DSSE envelope.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Envelope {
+    #[schema(example = "application/vnd.in-toto+json")]
+    pub payload_type: String,
+    /// The in-toto statement, as JSON in base64.
+    pub payload: String,
+    pub signatures: Vec<EnvelopeSignature>,
+}
+
+/// A signature by the key of the cluster's CA.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct EnvelopeSignature {
+    /// The BLAKE3 hash of the key's `SubjectPublicKeyInfo`, in hex. It is only a hint.
+    pub keyid: String,
+    /// In base64.
+    pub sig: String,
+}
+
+/// Why an [`Envelope`] cannot be opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OpenError {
+    /// None of its signatures is valid.
+    Signature,
+    /// It is genuine, but holds something other than a receipt that this build knows.
+    Payload,
+}
+
+impl Envelope {
+    /// Wraps a receipt. `sign` returns the signature of a message by the key `keyid`.
+    ///
+    /// # Errors
+    /// Any error from `sign`.
+    pub fn new<E>(receipt: &Receipt, keyid: String, sign: impl FnOnce(&[u8]) -> Result<Vec<u8>, E>) -> Result<Self, E> {
+        let subject = |(name, digest): (&str, Digest)| json!({"name": name, "digest": {"blake3": digest.hex()}});
+        let statement = json!({
+            "_type": STATEMENT_TYPE,
+            "subject": Vec::from_iter(receipt.subjects().into_iter().map(subject)),
+            "predicateType": PREDICATE_TYPE,
+            "predicate": receipt,
+        });
+        let payload = statement.to_string().into_bytes();
+        let sig = STANDARD.encode(sign(&message(PAYLOAD_TYPE, &payload))?);
+        let signatures = vec![EnvelopeSignature { keyid, sig }];
+        Ok(Envelope { payload_type: PAYLOAD_TYPE.into(), payload: STANDARD.encode(payload), signatures })
+    }
+
+    /// Returns the receipt, if `is_valid` accepts the signed message with one of the signatures.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn open(&self, is_valid: impl Fn(&[u8], &[u8]) -> bool) -> Result<Receipt, OpenError> {
+        let payload = STANDARD.decode(&self.payload).map_err(|_| OpenError::Signature)?;
+        let message = message(&self.payload_type, &payload);
+        let mut signatures = self.signatures.iter().filter_map(|signature| STANDARD.decode(&signature.sig).ok());
+        if !signatures.any(|signature| is_valid(&message, &signature)) {
+            return Err(OpenError::Signature);
+        }
+        let statement: Value = serde_json::from_slice(&payload).map_err(|_| OpenError::Payload)?;
+        if self.payload_type != PAYLOAD_TYPE || statement["predicateType"] != PREDICATE_TYPE {
+            return Err(OpenError::Payload);
+        }
+        Receipt::deserialize(&statement["predicate"]).map_err(|_| OpenError::Payload)
+    }
+}
+
+/// Returns DSSE's pre-authentication encoding. No certificate starts like this, so the CA's key can sign both.
+fn message(payload_type: &str, payload: &[u8]) -> Vec<u8> {
+    [format!("DSSEv1 {} {payload_type} {} ", payload_type.len(), payload.len()).as_bytes(), payload].concat()
+}
+
+/// The predicate of a receipt's statement.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Receipt {
+    /// The cluster's ID.
+    pub cluster: String,
+    /// The point in the log at which the facts hold. It commits the cluster to all earlier events.
+    pub log: LogHead,
+    /// The last event that the issuing node had applied, and its time. A later recall is not mentioned.
+    pub issued_index: u64,
+    pub issued_at: String,
+    #[serde(flatten)]
+    pub about: About,
+}
+
+impl Receipt {
+    /// Returns the digests that in-toto's tools match artifacts against.
+    fn subjects(&self) -> Vec<(&'static str, Digest)> {
+        let mut subjects = vec![("log", self.log.hash)];
+        if let About::Job(job) = &self.about {
+            subjects.extend(job.facts.result.map(|digest| ("result", digest)));
+            subjects.push(("outputs", job.outputs.digest));
+        }
+        subjects
+    }
+}
+
+/// The last event of a batch, and the hash of the log up to there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct LogHead {
+    pub index: u64,
+    pub hash: Digest,
+}
+
+/// What a receipt is for.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum About {
+    Job(Box<JobReceipt>),
+    Provider(Provider),
+}
+
+/// What a receipt states about a job.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct JobReceipt {
+    #[serde(flatten)]
+    pub facts: JobFacts,
+    /// The files that were submitted. `None` if their list has been deleted.
+    pub inputs: Option<Files>,
+    /// What `forge job result --save` writes to an empty folder.
+    pub outputs: Files,
+    /// If tasks were added, the hash of each addition's `spec_patch` followed by a newline.
+    pub additions: Option<Digest>,
+    /// Why the results have been recalled, if they have.
+    pub recall: Option<String>,
+}
+
+/// What the replicated state knows about a finished job, so that an auditor can confirm it. It never changes.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct JobFacts {
+    pub id: String,
+    pub project: String,
+    /// The submission's `kind`, `spec`, `after` and `verify`, without the values of environment variables. Inline
+    /// data, such as a pickled function, is replaced by its digest.
+    pub request: Map<String, Value>,
+    pub state: JobState,
+    pub created_at: String,
+    pub ended_at: String,
+    /// The digest of the result document, if the job has succeeded.
+    pub result: Option<Digest>,
+    /// The number of tasks or shards, and how many of them an independent machine has confirmed.
+    pub total: u64,
+    pub confirmed: u64,
+    /// The number of tasks that have succeeded. `None` for a built-in kind.
+    pub succeeded: Option<u64>,
+    /// The number of tasks that were added after the submission. Each may have had its own command and inputs.
+    pub added: u64,
+    /// The job from which tasks took their results or checkpoints. It may have had other inputs.
+    pub earlier_job: Option<String>,
+    /// The level that verification achieved when the job ended: `standard`, `critical` or `none`.
+    pub assurance: String,
+    /// The credits charged by the time that the job ended.
+    pub credits: String,
+}
+
+/// The fingerprint of a folder.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Files {
+    /// Computed like a [tree's digest](forge_adapters::command::tree_digest), but without executable bits and empty
+    /// folders, which archives and repositories tend to lose.
+    pub digest: Digest,
+    /// The number of files and links.
+    pub count: u64,
+}
+
+/// Collects the entries of a folder in any order, to compute its [`Files`].
+#[derive(Debug, Default)]
+pub struct FileSet {
+    lines: BTreeSet<String>,
+}
+
+impl FileSet {
+    /// Adds an entry that is at `path` in the folder.
+    pub fn add(&mut self, path: &str, entry: &FileEntry) {
+        let contents = match entry.r#type {
+            FileType::File => &entry.digest,
+            FileType::Link => &entry.target,
+            FileType::Folder => return,
+        };
+        self.lines.insert(format!("{path}\t{}\t{}\n", entry.r#type, contents.as_deref().unwrap_or_default()));
+    }
+
+    /// Returns the number of files and links so far.
+    pub fn count(&self) -> u64 {
+        self.lines.len() as u64
+    }
+
+    /// Returns the folder's fingerprint.
+    pub fn finish(self) -> Files {
+        let mut hasher = blake3::Hasher::new();
+        for line in &self.lines {
+            hasher.update(line.as_bytes());
+        }
+        Files { digest: Digest(hasher.finalize().into()), count: self.count() }
+    }
+}

@@ -1,0 +1,84 @@
+//! The parts of a receipt that follow from the state. A node states them, and an auditor derives them again.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use forge_api::receipt::{About, JobFacts, LogHead, Receipt};
+use forge_api::submit;
+use forge_event::{Credits, Digest, Head, JobId};
+use forge_projections::jobs::{Job, JobState};
+use forge_projections::{RetiredChange, World};
+
+/// The fields of a submission that decide its results. Clients can change most of the others.
+const QUESTION_FIELDS: [&str; 4] = ["kind", "spec", "after", "verify"];
+
+/// Returns a receipt that is issued in the state `world`, for facts that hold at `head`.
+pub fn receipt(world: &World, head: Head, about: About) -> Receipt {
+    Receipt {
+        cluster: world.genesis.hex(),
+        log: LogHead { index: head.events, hash: head.digest },
+        issued_index: world.head.events,
+        issued_at: world.at.to_string(),
+        about,
+    }
+}
+
+/// Returns the facts about a job, or `None` if it has not finished.
+pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
+    let ended_at = job.ended_at?;
+    let mut request = submit::request_of(&job.submitted);
+    request.retain(|name, _| QUESTION_FIELDS.contains(&name.as_str()));
+    // Those who get the receipt need not see the submitter's paths, or the values that a pickled function captures.
+    if let Some(spec) = request["spec"].as_object_mut() {
+        spec.shift_remove("client");
+        for value in spec.values_mut() {
+            if let Some(data) = value["base64"].as_str().and_then(|text| STANDARD.decode(text).ok()) {
+                *value = Digest::of(&data).to_string().into();
+            }
+        }
+    }
+    let checks = world.verification.of_job(id);
+    let has_succeeded = job.state == JobState::Succeeded;
+    let reused_from = job.reused_dependency().filter(|_| job.reused_task_count() > 0).map(|(earlier, _)| earlier);
+    let resumed_from = job.resumed_dependency().filter(|_| !job.reused.checkpoints.is_empty());
+    let submitted_count = job.stages.first().map_or(0, |stage| stage.shards.count());
+    Some(JobFacts {
+        id: id.to_string(),
+        project: job.project().to_string(),
+        request,
+        state: job.state,
+        created_at: job.created_at.to_string(),
+        ended_at: ended_at.to_string(),
+        result: job.result.as_ref().map(|result| result.digest),
+        total: job.shard_count,
+        confirmed: if job.has_tasks() { job.confirmed_task_count() } else { checks.confirmed_count },
+        succeeded: job.tasks().map(|tasks| tasks.counts.succeeded),
+        added: if job.additions().is_some() { job.shard_count - submitted_count } else { 0 },
+        earlier_job: reused_from.or(resumed_from).map(|earlier| earlier.to_string()),
+        assurance: if has_succeeded { checks.assurance(job).0 } else { "none" }.into(),
+        credits: job.ending.as_ref().map_or(Credits(job.charged), |ending| ending.charged).to_string(),
+    })
+}
+
+/// Returns whether `world`, the replayed state at a receipt's head, has what the receipt states.
+pub fn is_confirmed(about: &About, mut world: World) -> bool {
+    match about {
+        About::Provider(stated) => {
+            let Ok(id) = stated.id.parse() else { return false };
+            world.agents.provider(id).is_some_and(|provider| super::provider(id, &provider.name, &world) == *stated)
+        }
+        About::Job(stated) => {
+            let Ok(id) = stated.facts.id.parse() else { return false };
+            // A job may retire in the batch that finishes it.
+            for change in world.retired_changes().to_vec() {
+                if let RetiredChange::Add(record) = change {
+                    world.reinstate((*record).clone());
+                }
+            }
+            match world.jobs.get(id) {
+                Some(job) => job_facts(id, job, &world).as_ref() == Some(&stated.facts),
+                // A job that ended before the last upgrade has a later head in its receipt.
+                None => world.cluster.versions().previous().is_some_and(|previous| id.0 <= previous.last.0),
+            }
+        }
+    }
+}

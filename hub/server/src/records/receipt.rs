@@ -1,0 +1,76 @@
+//! The receipt of a finished job: the facts in the state, and the digests of its files.
+
+use super::JobSnapshot;
+use super::blobs::blob_problem;
+use super::tasks::{TaskTable, fingerprints};
+use crate::bodies;
+use crate::budget::Meter;
+use crate::requester::Requester;
+use crate::storage::blobs::View;
+use forge_adapters::command::TreeEntry;
+use forge_api::file::output_name;
+use forge_api::job::Job;
+use forge_api::receipt::{About, FileSet, Files, JobReceipt, Receipt};
+use forge_api::tree::FileEntry;
+use forge_api::{Code, Problem};
+use forge_event::Digest;
+use forge_projections::adapter::Blobs;
+use forge_projections::explain::Explainer;
+use forge_projections::jobs::JobResult;
+
+/// Returns a job's receipt, to be signed.
+///
+/// # Errors
+/// 409 if the job has not finished, or any error in listing its files.
+pub async fn of_job(requester: &Requester, snapshot: &JobSnapshot) -> Result<Receipt, Problem> {
+    let job = snapshot.get();
+    let Some(facts) = bodies::receipt::job_facts(job.id, job.record, job.world) else {
+        let detail = format!("job {} is {}, and has a receipt only once it has finished", job.id, job.record.state);
+        return Err(Problem::new(Code::NotFinished, detail));
+    };
+    let (inputs, outputs, additions) = if job.record.has_tasks() {
+        let read = |rows: super::tasks::Rows<'_>| {
+            Ok((fingerprints::inputs(rows)?, fingerprints::outputs(rows)?, fingerprints::additions(rows)?))
+        };
+        TaskTable::of(snapshot)?.query(requester, read).await?
+    } else {
+        let body = job.detailed();
+        let inputs = built_in_inputs(&body);
+        let result = job.record.result.clone();
+        let read = move |view: View<'_>, meter: &Meter| built_in_outputs(&body, result.as_ref(), &meter.watch(&view));
+        (Some(inputs), requester.run_with_blobs(job.record.project(), None, read).await?, None)
+    };
+    let recall = Explainer(job.world).recall(job.id, job.record).map(|(detail, _)| detail);
+    // The head at the end of a job is not known if it ended before the last upgrade. Any later one covers it too.
+    let head = job.record.ending.as_ref().map_or(job.world.head, |ending| ending.head);
+    let about = About::Job(Box::new(JobReceipt { facts, inputs, outputs, additions, recall }));
+    Ok(bodies::receipt::receipt(job.world, head, about))
+}
+
+/// Lists each input of a built-in kind under its file name, or else under its field.
+fn built_in_inputs(job: &Job) -> Files {
+    let mut files = FileSet::default();
+    for input in &job.inputs {
+        let entry = FileEntry { digest: Some(input.digest.clone()), ..FileEntry::default() };
+        files.add(input.name.as_ref().unwrap_or(&input.field), &entry);
+    }
+    files.finish()
+}
+
+/// Lists the result document of a built-in kind, and the files that it names.
+fn built_in_outputs(job: &Job, result: Option<&JobResult>, blobs: &dyn Blobs) -> Result<Files, Problem> {
+    let mut files = FileSet::default();
+    let Some(result) = result else { return Ok(files.finish()) };
+    let mut add = |name: String, digest: Digest| files.add(&name, &TreeEntry::of_blob(name.clone(), digest, 0).into());
+    add(format!("{}.json", job.id), result.digest);
+    let document = match &result.document {
+        Some(inline) => inline.to_vec(),
+        None => blobs.whole(&result.digest, result.bytes).map_err(blob_problem)?,
+    };
+    let unreadable = || Problem::new(Code::Internal, format!("this release cannot read the result of job {}", job.id));
+    let report = forge_api::report::of(job, &document).ok_or_else(unreadable)?;
+    for output in &report.files {
+        add(output_name(&report, output, &job.inputs), output.file.digest);
+    }
+    Ok(files.finish())
+}
