@@ -85,6 +85,8 @@ struct NodeSlot {
     crash_count: u64,
     /// The cluster format of the binary that is installed, which need not be the one that is running.
     installed_format: u8,
+    /// Whether the operator was told that the next release can take over this node.
+    is_prepared: bool,
     /// Held while the node starts, as the lock on its data directory would be.
     starting: Arc<tokio::sync::Mutex<()>>,
     running: Option<Running>,
@@ -140,6 +142,7 @@ impl Cluster {
                     start_count: 0,
                     crash_count: 0,
                     installed_format: CLUSTER_FORMAT,
+                    is_prepared: false,
                     starting: Arc::default(),
                     running: None,
                     rng,

@@ -162,6 +162,8 @@ pub struct StepFault {
 #[derive(Clone, Debug)]
 pub struct Upgrade {
     pub at_ms: u64,
+    /// Whether the nodes are prepared and then replaced, as containers are, instead of restarting themselves.
+    pub is_immutable: bool,
     pub faults: Vec<StepFault>,
 }
 

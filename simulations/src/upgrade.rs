@@ -1,7 +1,8 @@
 //! A run in which the cluster is upgraded to the next format, while nodes crash and are cut off at each step.
 //!
 //! Both formats are this build with a different number. Seeds that are even add the faults and agents of a usual run. In
-//! the others only the hub has faults, so the upgrade must not cost a single attempt.
+//! the others only the hub has faults, so the upgrade must not cost a single attempt. In half of those, the nodes are
+//! replaced like containers.
 
 use crate::faults::FaultInjector;
 use crate::plan::{AgentKind, Fault, NODES, Plan, StepFault, Target, Upgrade};
@@ -10,8 +11,9 @@ use crate::setup;
 use crate::steps::Step;
 use crate::trace::Kind;
 use forge_api::cluster::UpgradeState;
-use forge_event::CLUSTER_FORMAT;
-use forge_hub::cluster::upgrade::{barrier, check};
+use forge_api::requests::UpgradeTarget;
+use forge_event::{CLUSTER_FORMAT, Version};
+use forge_hub::cluster::upgrade::{as_target, barrier, check};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -53,7 +55,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     let restart = Fault::Crash { target: Target::Leader, down_ms: 500 };
     faults.push(StepFault { step: Step::Resumed, delay_ms: rng.between(1_000, 8_000), fault: restart });
     let mut plan = Plan::of(seed);
-    plan.upgrade = Some(Upgrade { at_ms: rng.between(1_500, 5_000), faults });
+    plan.upgrade = Some(Upgrade { at_ms: rng.between(1_500, 5_000), is_immutable: seed % 4 == 1, faults });
     if !seed.is_multiple_of(2) {
         plan.schedule.retain(|(_, fault)| matches!(fault, Fault::Snapshot { .. } | Fault::StaleBatch | Fault::Prune));
         plan.agent_kinds.fill(AgentKind::Honest);
@@ -94,12 +96,21 @@ impl FaultInjector {
         let step_faults = join_all(upgrade.faults.iter().map(|fault| self.inject_at_step(*fault)));
         let operator = async {
             sleep(Duration::from_millis(upgrade.at_ms)).await;
-            (1..=NODES).for_each(|node| self.cluster.install(node, NEXT_FORMAT));
+            let target = upgrade.is_immutable.then(|| as_target(Version::with_format(NEXT_FORMAT)));
+            if target.is_none() {
+                (1..=NODES).for_each(|node| self.cluster.install(node, NEXT_FORMAT));
+            }
             while self.oracle.steps().first_at(Step::Barrier).is_none() {
                 sleep(RETRY_PAUSE).await;
-                if let Ok(Err(obstacle)) = timeout(COMMAND_TIMEOUT, self.submit_barrier()).await {
+                if let Ok(Err(obstacle)) = timeout(COMMAND_TIMEOUT, self.submit_barrier(target.as_ref())).await {
                     last_obstacle = obstacle;
                 }
+            }
+            if let Some(target) = &target {
+                while timeout(COMMAND_TIMEOUT, self.is_prepared(target)).await != Ok(true) {
+                    sleep(RETRY_PAUSE).await;
+                }
+                join_all((1..=NODES).map(|node| self.cluster.replace_container(node, NEXT_FORMAT))).await;
             }
         };
         let upgraded = async {
@@ -122,15 +133,22 @@ impl FaultInjector {
     }
 
     /// Does what `forge cluster upgrade` does: checks first, and then submits the barrier.
-    async fn submit_barrier(&self) -> Result<(), String> {
+    async fn submit_barrier(&self, target: Option<&UpgradeTarget>) -> Result<(), String> {
         let node = self.cluster.leader().ok_or("there is no leader")?;
         let peers = self.cluster.peers(node).ok_or("the leader has stopped")?;
-        let report = check(&peers).await.map_err(|error| format!("{error:?}"))?;
+        let report = check(&peers, target).await.map_err(|error| format!("{error:?}"))?;
         if report.state != UpgradeState::Ready {
             return Err(format!("{:?}: {:?}", report.state, report.obstacles));
         }
         self.oracle.steps().reach(Step::Submitted, node);
         setup::admin(&self.cluster, "upgrade", barrier(&report).into()).await.map(drop)
+    }
+
+    /// Returns whether `forge cluster upgrade --prepare` would tell the operator to replace the nodes.
+    async fn is_prepared(&self, target: &UpgradeTarget) -> bool {
+        let Some(peers) = self.cluster.leader().and_then(|node| self.cluster.peers(node)) else { return false };
+        let report = check(&peers, Some(target)).await;
+        report.is_ok_and(|report| report.state == UpgradeState::Switching && report.obstacles.is_empty())
     }
 
     async fn inject_at_step(&self, StepFault { step, delay_ms, fault }: StepFault) {

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from cluster import wait_until
-from history import ANALYSIS, History
+from history import ANALYSIS, History, wait_until_cancelled
 from installation import NEW, OLD, InstalledCluster
 from mishaps import cancelled, check_blocked, straggler
 from pool import pool
@@ -41,7 +41,7 @@ def check_refusal(binary, reason):
     assert not changed, f"a refused start has changed {changed}"
 
 
-def restart(cluster):
+def restart(cluster, _recheck):
     with job_of_changed_kind(cluster) as job:
         cluster.stop("n1")
         check_refusal(NEW, f"job {job} ")
@@ -49,16 +49,20 @@ def restart(cluster):
     reinstall(cluster, "n1")
 
 
-def crash(cluster):
+def crash(cluster, _recheck):
     cluster.kill("n1")
     check_refusal(NEW, cluster.release(OLD))
     cluster.resume("n1")
     reinstall(cluster, "n1")
 
 
-def command(cluster):
+def command(cluster, recheck):
+    assert "cannot be prepared" in cluster.run([NEW, "cluster", "upgrade", "--prepare"]).stderr
     for node in cluster.nodes:
         cluster.install(node, NEW)
+    check_blocked(f"job {recheck} is a recheck")
+    cluster.forge(f"cancel {recheck}")
+    wait_until_cancelled(cluster, recheck)
     with job_of_changed_kind(cluster) as job:
         check_blocked(f"job {job} ")
     plan = cluster.json("cluster upgrade --dry-run")
@@ -138,13 +142,13 @@ def upgrade(node_count, switch, cluster, report):
         # The node is down for as long as its operator takes, and a new command would give up after a few seconds.
         cluster.variables["FORGE_WAIT_FOR_HUB"] = "1"
     with (
-        rechecks(cluster, report),
+        rechecks(cluster, report) as recheck,
         pool(cluster, report),
         half_finished_jobs(cluster, report),
         traffic(cluster, report),
     ):
         cluster.forge("backup create old-backup")
-        switch(cluster)
+        switch(cluster, recheck)
     with report.checking("the releases"):
         check_releases(cluster)
     with report.checking("the earlier jobs, files, users and balances"):
@@ -184,11 +188,8 @@ def rolling(cluster, report):
 
 
 def even(node_count, cluster, report):
-    """The old release keeps the last of an even number of nodes from voting. The new one promotes it."""
-    cluster.start(node_count - 1)
-    last = f"n{node_count}"
-    cluster.add_node(last)
-    wait_until(lambda: cluster.members().get(last, {}).get("role") == "follower", f"{last} to catch up")
+    """Two nodes get a warning, and every node votes afterwards."""
+    cluster.start(node_count)
     for node in cluster.nodes:
         cluster.install(node, NEW)
     check = cluster.run([NEW, "cluster", "upgrade", "--dry-run"])
@@ -197,13 +198,33 @@ def even(node_count, cluster, report):
     cluster.wait_until_healthy()
 
 
+def shrink(cluster, report):
+    """The old release cannot be prepared, so its containers are upgraded through a single node, as the guide says."""
+    cluster.start(3)
+    history = History(cluster)
+    for node in ("n3", "n2"):
+        cluster.forge(f"cluster remove {node} --yes")
+        cluster.kill(node)
+        del cluster.urls[node]
+    cluster.stop("n1")
+    cluster.install("n1", NEW)
+    cluster.resume("n1")
+    for node in ("n4", "n5"):
+        cluster.install(node, NEW)
+        cluster.add_node(node)
+    cluster.wait_until_healthy()
+    history.check()
+
+
 SCENARIOS = {
     "restart:1": functools.partial(upgrade, 1, restart),
     "crash:1": functools.partial(upgrade, 1, crash),
     "command:1": functools.partial(upgrade, 1, command),
+    "command:2": functools.partial(upgrade, 2, command),
     "command:3": functools.partial(upgrade, 3, command),
     "even:2": functools.partial(even, 2),
     "even:4": functools.partial(even, 4),
+    "shrink:3": shrink,
     "rolling:3": rolling,
     "straggler:3": straggler,
     "cancelled:3": cancelled,

@@ -18,7 +18,7 @@ def newest_job(cluster):
 
 @contextlib.contextmanager
 def rechecks(cluster, report):
-    """A finished recheck stays readable, a running one is cancelled, and a new one is refused."""
+    """A finished recheck stays readable, a running one is cancelled, and a new one is refused. Yields the running one."""
     cluster.forge(f"run {TASK_OPTIONS} -- sh -c '{TASK}'")
     recheck = [OLD, "job", "recheck", newest_job(cluster), "--allow-side-effects"]
     subprocess.run(recheck, capture_output=True, check=True, timeout=120)
@@ -27,7 +27,7 @@ def rechecks(cluster, report):
     cluster.spawn("recheck", recheck)
     wait_until(Path("shared/stalled").exists, "the recheck to start")
     running = newest_job(cluster)
-    yield
+    yield running
     with report.checking("the rechecks"):
         wait_until_cancelled(cluster, running)
         for binary in (OLD, NEW):

@@ -109,7 +109,7 @@ impl QuicTransport {
         QuicTransport::bind_as(Version::CURRENT, identity, listen, directory)
     }
 
-    /// Like [`QuicTransport::bind`], but announces `version`, for tests.
+    /// Like [`QuicTransport::bind`], but announces `version`, which only tests vary.
     ///
     /// # Errors
     /// If the address cannot be bound.

@@ -39,6 +39,12 @@ impl World {
         Ok(())
     }
 
+    /// Returns the jobs of the previous format that an upgrade would cancel.
+    pub fn unfinished_rechecks(&self) -> Vec<JobId> {
+        let rechecks = self.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.submitted.recheck.is_some());
+        rechecks.map(|(id, _)| id).collect()
+    }
+
     /// Returns whether the last finished batch is a barrier.
     pub fn is_at_barrier(&self) -> bool {
         self.cluster.versions().barrier().is_some_and(|barrier| barrier.index.0 <= self.head.events)
@@ -123,9 +129,7 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
 ///
 /// Refusing the import instead would strand a cluster that accepted one between its trial import and its barrier.
 fn cancel_rechecks(world: &mut World) {
-    let rechecks = world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.submitted.recheck.is_some());
-    let rechecks: Vec<JobId> = rechecks.map(|(id, _)| id).collect();
-    for job in rechecks {
+    for job in world.unfinished_rechecks() {
         let reason = Some("rechecks have been removed; run the original job with verification".into());
         world.jobs.request_cancellation(&JobCancelRequested { job, reason }, world.batch.index);
     }

@@ -45,6 +45,16 @@ impl Cluster {
         self.0.oracle.steps().reach(Step::Installed, node);
     }
 
+    /// Kills a node that the cluster has declared ready, and starts another binary on its files.
+    pub async fn replace_container(&self, node: u64, format: u8) {
+        lock(&self.0.nodes).get_mut(&node).expect("the node exists").is_prepared = true;
+        self.install(node, format);
+        self.crash(node);
+        self.0.oracle.steps().reach(Step::Stopped, node);
+        sleep(EXEC_TIME).await;
+        self.start(node).await;
+    }
+
     fn installed_format(&self, node: u64) -> u8 {
         lock(&self.0.nodes)[&node].installed_format
     }
@@ -57,6 +67,8 @@ impl Cluster {
         if installed == CLUSTER_FORMAT || check_version(&files, installed).is_ok() {
             return installed;
         }
+        let is_prepared = lock(&self.0.nodes)[&node].is_prepared;
+        assert!(!is_prepared, "node {node} was declared ready to be replaced, but the next release refuses its files");
         self.0.trace.count_fault("previous release run again");
         installed - 1
     }

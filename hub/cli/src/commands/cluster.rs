@@ -66,6 +66,9 @@ pub enum Verb {
         /// Show the outcome of the checks, and change nothing
         #[arg(long)]
         dry_run: bool,
+        /// Pause writes until you replace the nodes with this program's release, as for containers
+        #[arg(long)]
+        prepare: bool,
     },
 }
 
@@ -99,7 +102,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Status { local, settings: false } => status(session, local).await,
         Verb::Status { settings: true, .. } => cluster_settings::show(session).await,
         Verb::Set(changes) => cluster_settings::set(session, changes).await,
-        Verb::Upgrade { dry_run } => cluster_upgrade::run(session, dry_run).await,
+        Verb::Upgrade { dry_run, prepare: false } => cluster_upgrade::run(session, dry_run).await,
+        Verb::Upgrade { dry_run, prepare: true } => cluster_upgrade::prepare(session, dry_run).await,
         Verb::Remove { node, force_i_understand, replace } => {
             if replace && !force_i_understand {
                 check_replacement(session, &node).await?;

@@ -315,7 +315,7 @@ named! {
         Blocked = "blocked",
         /// All checks have passed, and nothing was changed.
         Ready = "ready",
-        /// Writes in the old format have ended, and the nodes are restarting.
+        /// Writes in the old format have ended, and the nodes are restarting or waiting to be replaced.
         Switching = "switching",
         ..
     }
@@ -330,7 +330,8 @@ pub struct Upgrade {
     pub cluster_format: u8,
     /// The nodes that have responded to the check.
     pub nodes: Vec<NodeReleases>,
-    /// What blocks the upgrade, with one sentence for each.
+    /// What blocks the upgrade, with one sentence for each. While it is `switching` to a `target`, these are the nodes
+    /// that may not be replaced yet.
     pub obstacles: Vec<String>,
     /// The kinds of jobs that have to finish before the upgrade.
     pub incompatible_kinds: Vec<String>,

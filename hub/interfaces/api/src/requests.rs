@@ -20,6 +20,8 @@ use std::sync::LazyLock;
 
 type Validated<T> = Result<T, Vec<FieldFault>>;
 
+const ADAPTERS_MAX: usize = 256;
+
 pub(crate) static SCOPES: LazyLock<Vec<&str>> = LazyLock::new(|| Scope::ALL.map(Scope::name).into());
 
 /// The lifetime of a one-time token. The minimum keeps it from expiring before its event is committed.
@@ -433,19 +435,34 @@ pub fn transfer(body: &Value) -> Validated<NodeId> {
 }
 
 request! {
+    /// The release that will replace the nodes, as its own CLI describes it.
+    pub struct UpgradeTarget {
+        /// Its version number.
+        release: String = required(line("0.4.0")),
+        /// Its cluster format.
+        cluster_format: u8 = required(Type::Integer(1..=u8::MAX.into())),
+        /// The kinds of jobs that it can continue, each as `KIND/VERSION`.
+        adapters: Vec<String> = required(list(line("blas/1"), 0..=ADAPTERS_MAX)),
+    }
+}
+
+request! {
     /// Body of `POST /v1/cluster/upgrade`.
     pub struct UpgradeRequest {
         /// Only run the checks.
         dry_run: Option<bool> = with_default(Type::Boolean, false),
+        /// Prepare the nodes to be replaced with this release, instead of switching to their installed programs.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        target: Option<UpgradeTarget> = optional(Type::Object(UpgradeTarget::fields())),
     }
 }
 
-/// Validates the body of an `UpgradeRequest`, and returns whether it is a dry run.
+/// Validates the body of an `UpgradeRequest`.
 ///
 /// # Errors
 /// One fault per invalid field.
-pub fn upgrade(body: &Value) -> Validated<bool> {
-    Ok(UpgradeRequest::read(body)?.dry_run == Some(true))
+pub fn upgrade(body: &Value) -> Validated<UpgradeRequest> {
+    Request::read(body)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! What a node can ask the program that would replace it.
 
 use forge_adapters::Registry;
+use forge_api::requests::UpgradeTarget;
 use forge_event::Version;
 use forge_projections::{Adapters, World};
 use futures::future::BoxFuture;
@@ -33,20 +34,37 @@ impl Trial {
     pub fn of(mut state: World, format: u8) -> Result<Trial, String> {
         state.import(format).map_err(|error| error.to_string())?;
         state.check_unfinished_jobs(&Registry).map_err(|error| error.to_string())?;
-        let mut adapters = BTreeSet::new();
-        for kind in Registry.kinds() {
-            let newest = Registry.newest(kind).map_or(0, |adapter| adapter.version());
-            let versions = (0..=newest).filter(|version| Registry.adapter(kind, *version).is_some());
-            adapters.extend(versions.map(|version| (kind.to_owned(), version)));
+        if let Some(job) = state.unfinished_rechecks().first() {
+            return Err(format!("job {job} is a recheck, which this release has removed; let it finish, or cancel it"));
         }
-        Ok(Trial { digest: state.state_digest().digest.to_string(), adapters })
+        Ok(Trial { digest: state.state_digest().digest.to_string(), adapters: own_adapters() })
     }
+}
 
-    /// Returns the kinds whose jobs, as this build submits them, the other program cannot continue.
-    pub(super) fn incompatible_kinds(&self) -> Vec<String> {
-        let is_missing = |kind: &String| {
-            Registry.newest(kind).is_some_and(|adapter| !self.adapters.contains(&(kind.clone(), adapter.version())))
-        };
-        Registry.kinds().into_iter().map(String::from).filter(is_missing).collect()
+/// Returns the kind and the version of each adapter of this build.
+fn own_adapters() -> BTreeSet<(String, u16)> {
+    let mut adapters = BTreeSet::new();
+    for kind in Registry.kinds() {
+        let newest = Registry.newest(kind).map_or(0, |adapter| adapter.version());
+        let versions = (0..=newest).filter(|version| Registry.adapter(kind, *version).is_some());
+        adapters.extend(versions.map(|version| (kind.to_owned(), version)));
     }
+    adapters
+}
+
+/// Describes this build, as `version`, to the nodes that it is to replace.
+pub fn as_target(version: Version) -> UpgradeTarget {
+    let adapters = own_adapters().iter().map(|(kind, version)| adapter_name(kind, *version)).collect();
+    UpgradeTarget { release: version.release.to_string(), cluster_format: version.format, adapters }
+}
+
+/// Returns the name of an adapter in an [`UpgradeTarget`].
+pub(super) fn adapter_name(kind: &str, version: u16) -> String {
+    format!("{kind}/{version}")
+}
+
+/// Returns the kinds whose jobs, as this build submits them, another program cannot continue.
+pub(super) fn incompatible_kinds(has_adapter: impl Fn(&str, u16) -> bool) -> Vec<String> {
+    let is_missing = |kind: &String| Registry.newest(kind).is_some_and(|adapter| !has_adapter(kind, adapter.version()));
+    Registry.kinds().into_iter().map(String::from).filter(is_missing).collect()
 }

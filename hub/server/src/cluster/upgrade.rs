@@ -1,16 +1,19 @@
 //! Upgrades to the next cluster format.
 //!
 //! [`check`] changes nothing. Committing the [`barrier`] is the only step that the cluster takes together. From then on,
-//! each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive.
+//! each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive. A node whose program
+//! cannot be replaced while it runs, as in a container, waits at the barrier until its operator replaces it.
 
-pub use super::installed::{Installed, Trial};
+pub use super::installed::{Installed, Trial, as_target};
 pub use forge_event::Version;
 
+use super::installed::{adapter_name, incompatible_kinds};
 use super::peers::Peers;
 use super::peers::upgrade_check::{Offer, Participant};
 use super::voters;
 use forge_api::cluster::{MemberState, NodeReleases, Upgrade, UpgradeState};
-use forge_event::{NodeId, UpgradeStarted};
+use forge_api::requests::UpgradeTarget;
+use forge_event::{EventIndex, NodeId, UpgradeStarted};
 use forge_projections::CommandError;
 use futures::future::join_all;
 use std::time::Duration;
@@ -18,28 +21,93 @@ use tracing::{debug, warn};
 
 /// How often a node that is waiting at the barrier looks for the new release.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The most unfinished jobs that a check names.
+const NAMED_JOBS_MAX: usize = 20;
 
-/// Checks whether every node can switch to the program that it has installed.
+/// Checks whether the cluster can switch to `target` or, without one, to the program that each node has installed.
 ///
 /// # Errors
 /// If the cluster has no leader.
-pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
+pub async fn check(peers: &Peers, target: Option<&UpgradeTarget>) -> Result<Upgrade, CommandError> {
     let hub = &peers.hub;
     let running = Version::with_format(hub.format());
     hub.barrier().await?;
+    let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(node, _)| node).collect());
+    let barrier = hub.read(|world| world.cluster.versions().barrier().cloned());
     // An upgrade is already under way if the state has an upgrade barrier, or a member runs an incompatible version.
-    if let Some(barrier) = hub.read(|world| world.cluster.versions().barrier().cloned()) {
-        return Ok(Upgrade {
+    let mut upgrade = if let Some(barrier) = barrier {
+        let mut upgrade = Upgrade {
             release: barrier.release,
             cluster_format: barrier.format,
             ..report(UpgradeState::Switching, running)
-        });
+        };
+        match target {
+            Some(target) if target.cluster_format > barrier.format => {
+                upgrade.obstacles.push(format!("finish the upgrade to {} first", upgrade.release));
+            }
+            Some(_) => {
+                return Ok(Upgrade { obstacles: unprepared_nodes(peers, members, barrier.index).await, ..upgrade });
+            }
+            None => {}
+        }
+        upgrade
+    } else if let Some(other) = members.iter().find_map(|node| peers.incompatible_version(*node)) {
+        let mut upgrade = report(UpgradeState::Switching, running.max(other));
+        if target.is_some() {
+            // Without a barrier, no node has saved its state for the target.
+            upgrade.obstacles.extend(members.into_iter().filter_map(|node| mismatch(peers, node)));
+        }
+        upgrade
+    } else if let Some(target) = target {
+        check_target(peers, running, members, target).await
+    } else {
+        check_installed(peers, running, members).await
+    };
+    if !upgrade.obstacles.is_empty() {
+        upgrade.state = UpgradeState::Blocked;
     }
-    let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(node, _)| node).collect());
-    if let Some(other) = members.iter().find_map(|node| peers.incompatible_version(*node)) {
-        return Ok(report(UpgradeState::Switching, running.max(other)));
-    }
+    Ok(upgrade)
+}
 
+/// Checks a release that the nodes know only from its description.
+async fn check_target(peers: &Peers, running: Version, members: Vec<NodeId>, target: &UpgradeTarget) -> Upgrade {
+    let UpgradeTarget { release, cluster_format, adapters } = target;
+    let mut upgrade =
+        Upgrade { release: release.clone(), cluster_format: *cluster_format, ..report(UpgradeState::Current, running) };
+    if *cluster_format == running.format {
+        return upgrade;
+    }
+    if running.format.checked_add(1) != Some(*cluster_format) {
+        upgrade.obstacles.push(format!("the cluster runs {running}, so use a release with that format or the next"));
+        return upgrade;
+    }
+    upgrade.state = UpgradeState::Ready;
+    upgrade.incompatible_kinds = incompatible_kinds(|kind, version| adapters.contains(&adapter_name(kind, version)));
+    upgrade.obstacles = peers.hub.read(|world| {
+        let unfinished = world.jobs.iter().filter(|(_, job)| job.ended.is_none());
+        let stranded = unfinished.filter(|(_, job)| upgrade.incompatible_kinds.contains(&job.submitted.kind));
+        let obstacle = |job| format!("release {release} cannot continue job {job}; let it finish, or cancel it");
+        stranded.take(NAMED_JOBS_MAX).map(|(id, _)| obstacle(id)).collect()
+    });
+    // Every member has to save its state, even one that does not vote, and none can be removed after the barrier.
+    let (_, silent_members) = ask_all(peers, members).await;
+    upgrade.obstacles.extend(silent_members);
+    upgrade.obstacles.extend(unhealthy_voters(peers).await);
+    upgrade
+}
+
+/// Returns an obstacle for each node whose files the next release would refuse, because they do not end at the barrier.
+async fn unprepared_nodes(peers: &Peers, members: Vec<NodeId>, barrier: EventIndex) -> Vec<String> {
+    let obstacle = async |node| {
+        let has_saved = Participant::ask(peers, node).await.is_ok_and(|participant| participant.offer.last >= barrier);
+        let is_replaced = peers.incompatible_version(node).is_some();
+        if has_saved || is_replaced { None } else { Some(format!("{node} has not saved its state yet")) }
+    };
+    join_all(members.into_iter().map(obstacle)).await.into_iter().flatten().collect()
+}
+
+/// Returns the members that have answered the first round of a check, and an obstacle for each of the others.
+async fn ask_all(peers: &Peers, members: Vec<NodeId>) -> (Vec<Participant>, Vec<String>) {
     let answers = join_all(members.iter().map(|node| Participant::ask(peers, *node))).await;
     let mut participants = Vec::new();
     let mut obstacles = Vec::new();
@@ -49,6 +117,12 @@ pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
             Err(reason) => obstacles.push(format!("{node}: {reason}")),
         }
     }
+    (participants, obstacles)
+}
+
+/// Has each node's installed program import a copy of the same state, and compares the outcomes.
+async fn check_installed(peers: &Peers, running: Version, members: Vec<NodeId>) -> Upgrade {
+    let (participants, mut obstacles) = ask_all(peers, members).await;
     let offers: Vec<(NodeId, Offer)> = participants.iter().map(|member| (member.node, member.offer)).collect();
     let mut upgrade = compare_versions(running, &offers);
     upgrade.obstacles.append(&mut obstacles);
@@ -59,10 +133,7 @@ pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
         // Health comes last, because the trials can take a while.
         upgrade.obstacles.extend(unhealthy_voters(peers).await);
     }
-    if !upgrade.obstacles.is_empty() {
-        upgrade.state = UpgradeState::Blocked;
-    }
-    Ok(upgrade)
+    upgrade
 }
 
 /// Returns the fact that starts an upgrade whose checks have passed.
@@ -127,7 +198,10 @@ fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
             (Ok(_), Some(_)) => {}
         }
     }
-    upgrade.incompatible_kinds = first.map(|(_, trial)| trial.incompatible_kinds()).unwrap_or_default();
+    if let Some((_, trial)) = first {
+        upgrade.incompatible_kinds =
+            incompatible_kinds(|kind, version| trial.adapters.contains(&(kind.into(), version)));
+    }
 }
 
 /// Returns an obstacle for each voter that is not healthy, and for a membership change in progress.

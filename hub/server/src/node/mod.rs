@@ -410,7 +410,8 @@ async fn open(
     let retired = RetiredJobs::open(&dir).map_err(NodeError::Retired)?;
     let committed = Arc::new(CommittedWorld::new(retired).with_format(file.cluster_format()));
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
-    let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
+    let version = forge_event::Version::with_format(file.cluster_format());
+    let bound = QuicTransport::bind_as(version, identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
 
     let mut options = Options::production(node, dir.join(LOG_DIR));

@@ -22,6 +22,8 @@ use tokio::time::timeout;
 /// How long a node may take to answer in the first round, and in the second.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a node that is at the barrier delays its answer while it saves its state.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's answer in the first round.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -50,7 +52,7 @@ impl Participant {
     pub async fn ask(peers: &Peers, node: NodeId) -> Result<Participant, String> {
         if node == peers.hub.node() {
             let state = Box::new(peers.hub.read(World::clone));
-            let offer = offer(peers, EventIndex(state.head.events)).await?;
+            let offer = offer(peers, &state).await?;
             return Ok(Participant { node, offer, state: StateCopy::Local(state) });
         }
         let mut link = open(peers, node).await.map_err(no_response)?;
@@ -73,21 +75,28 @@ impl Participant {
 /// Answers both rounds for another node.
 pub(super) async fn serve(peers: &Peers, mut link: Link) -> io::Result<()> {
     let state = Box::new(peers.hub.read(World::clone));
-    send(&mut link, offer(peers, EventIndex(state.head.events)).await).await?;
+    send(&mut link, offer(peers, &state).await).await?;
     let last = receive(&mut link, 2 * OFFER_TIMEOUT).await?;
     send(&mut link, trial(peers, state, last).await).await?;
     // The other node closes the link once it has read the answer.
     timeout(RESPONSE_TIMEOUT, link.recv()).await?.map(drop)
 }
 
-/// Returns this node's answer in the first round, for a copy of the state that ends at event `last`.
-async fn offer(peers: &Peers, last: EventIndex) -> Result<Offer, String> {
+/// Returns this node's answer in the first round, for a copy of its state. An offer that includes the barrier means that
+/// the next release can take over the node's files.
+async fn offer(peers: &Peers, state: &World) -> Result<Offer, String> {
+    if state.is_at_barrier() {
+        let handover = timeout(HANDOVER_TIMEOUT, peers.hub.log().handover()).await;
+        if !matches!(handover, Ok(Ok(()))) {
+            return Err("it has not saved its state yet".into());
+        }
+    }
     let running = Version::with_format(peers.hub.format());
     let installed = match &peers.installed {
         Some(program) => program.version().await?,
         None => running,
     };
-    Ok(Offer { running, installed, last })
+    Ok(Offer { running, installed, last: EventIndex(state.head.events) })
 }
 
 /// Advances a copy of the state to event `last`, and has the installed program import it.

@@ -295,15 +295,16 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
 /// Switches the cluster to the next format.
 ///
 /// Each node first has the program that is now installed at its own path import a copy of its state. If all checks pass,
-/// writes pause, and the nodes restart with that program. The request can safely be repeated.
+/// writes pause, and the nodes restart with that program. With a `target`, they wait to be replaced instead. The request
+/// can safely be repeated.
 #[utoipa::path(post, path = "/v1/cluster/upgrade", operation_id = "upgradeCluster", tag = "cluster",
     request_body = UpgradeRequest, responses((status = 200, body = Upgrade)),
     security(("key" = ["operate-cluster"])))]
 pub async fn start_upgrade(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
-    let is_dry_run = requests::upgrade(&body)?;
-    let mut report = upgrade::check(&request.rest.peers).await?;
-    if report.state == UpgradeState::Ready && !is_dry_run {
+    let UpgradeRequest { dry_run, target } = requests::upgrade(&body)?;
+    let mut report = upgrade::check(&request.rest.peers, target.as_ref()).await?;
+    if report.state == UpgradeState::Ready && dry_run != Some(true) {
         request.commit(&body, upgrade::barrier(&report)).await?;
         report.state = UpgradeState::Switching;
     }
