@@ -268,6 +268,7 @@ class Runner:
         core_of(job).progress = progress
         if workdir:
             core_of(job).workdir = WorkdirDestination(workdir)
+            transport.link.jobs_with_files[job.id] = core_of(job)
         return job
 
     @property

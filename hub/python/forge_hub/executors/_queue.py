@@ -35,6 +35,8 @@ from typing import Any, NamedTuple
 
 from ..display._progress import Watch
 from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warn, warning_origin
+from ..files import _changes
+from ..files._private import quote
 from ..functions._calls import Caller, Sender
 from ..functions._core import PythonCore, python_core_of
 from ..functions._pickling import Packed
@@ -161,6 +163,9 @@ class CallQueue:
         self._workdir_jobs: list[PythonCore] = []
         #: Whether all calls had finished before the next ones to be sent. The user may have changed files meanwhile.
         self._was_idle = False
+        #: Whether calls have been submitted since the inputs were last read.
+        self._has_new_calls = False
+        self._has_warned_of_files = False
         self._is_sending = False
         self._is_closed = False
         self._has_started = False
@@ -232,6 +237,8 @@ class CallQueue:
                 self._start_threads()
             elif not self._has_unfinished_calls():
                 self._was_idle = True
+            else:
+                self._has_new_calls = True
             if call.unfinished_jobs():
                 self._blocked[call.future] = call
                 self._lock.notify_all()
@@ -370,6 +377,8 @@ class CallQueue:
             _active.discard(self)
 
     def _save_changes(self) -> None:
+        if self._jobs and not self.broken and (destination := self._jobs[-1].core.destination):
+            destination.finish()
         for job in self._workdir_jobs:
             try:
                 job.save_changes()
@@ -461,6 +470,10 @@ class CallQueue:
         if self._was_idle and not self._is_for_joblib:
             self.sender.read_files_again()
             self._was_idle = False
+            self._warn_of_unseen_files()
+        elif self._has_new_calls and not self._is_for_joblib:
+            self._has_new_calls = False
+            self.sender.read_inputs_again()
         name = calls[0].name
         items = [call.packed for call in calls]
         tasks = self._add(self._jobs[-1].core, name, items) if self._jobs else None
@@ -468,6 +481,20 @@ class CallQueue:
             tasks = self._start_job(name, items)
         with self._lock:
             self._jobs[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
+
+    def _warn_of_unseen_files(self) -> None:
+        """Say once that earlier calls have written files, which a process pool's next calls would find."""
+        if self._has_warned_of_files or not self._jobs:
+            return
+        job = self._jobs[-1].core
+        written = job.destination.saved_paths() if job.destination else set()
+        if job.workdir:
+            # If the job has been deleted, `_send` is about to replace it.
+            with contextlib.suppress(ForgeError):
+                written = {entry["path"] for entry in _changes.read(job.transport, job.path).files}
+        if written:
+            warn(f"later calls may not see {quote(written)} from earlier ones; if they need that, start a new executor")
+            self._has_warned_of_files = True
 
     def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:
         """Add calls to a job, and return their numbers. Return None if the job has been closed or deleted.

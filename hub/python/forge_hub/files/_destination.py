@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from pathlib import Path
 
 from ..errors import ConflictError, warn
 from ..transport._transport import Transport
 from . import _blobs, _changes, _saving
+from ._private import quote
 from ._saving import Entry
 
 
@@ -20,6 +21,9 @@ class WorkdirDestination:
         self._folder = folder
         self._lock = threading.Lock()
         self._saved_jobs: set[str] = set()
+
+    def has_saved(self, job_path: str) -> bool:
+        return job_path in self._saved_jobs
 
     def save(self, transport: Transport, job_path: str) -> None:
         """Save the changes, unless that has been done."""
@@ -37,9 +41,12 @@ class WorkdirDestination:
 class OutputDestination:
     """Saves the `outputs` of one job's calls as their values arrive."""
 
-    def __init__(self, folder: Path, declared: Sequence[str]) -> None:
+    def __init__(self, folder: Path, declared: Sequence[str], hidden: Set[str]) -> None:
         self._folder = folder
         self._declared = declared
+        #: The local files that calls do not see, because they match an output.
+        self._hidden = hidden
+        self.is_finished = False
         #: The last call that wrote each path.
         self._last: dict[str, int] = {}
         #: For each path, the versions that are not in their calls' folders, by call.
@@ -73,6 +80,16 @@ class OutputDestination:
         if self._differing and not had_differences:
             effect = f"it has the last one's version, and each is also in its call's folder, as in `{versions[0][0]}`"
             warn(f"several calls wrote `{versions[0][1]['path']}`; {effect}")
+
+    def saved_paths(self) -> set[str]:
+        return set(self._last)
+
+    def finish(self) -> None:
+        """Note that all outputs are saved. A call may have looked for the hidden files that none has written anew."""
+        if not self.is_finished and self._hidden - self._last.keys():
+            problem = f"calls do not see the files that exist already and match the outputs {quote(self._declared)}"
+            warn(f"{problem}; if they need those, use `workdir`")
+        self.is_finished = True
 
     def _record(self, task: int, entry: Entry) -> None:
         path = entry["path"]

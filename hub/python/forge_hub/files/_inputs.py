@@ -172,6 +172,8 @@ class Inputs:
         self._named = [Path(each).expanduser().resolve() for each in (*self._given_paths, workdir) if each]
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self.outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
+        #: The project's files that are left out because they match one of the `outputs`.
+        self.hidden_by_outputs: set[str] = set()
         #: The manifest entries of files that the hub has from an earlier job.
         self._kept: list[dict[str, Any]] = []
         self._own: dict[str, Path] = {}

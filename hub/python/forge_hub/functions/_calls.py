@@ -16,6 +16,7 @@ item
 from __future__ import annotations
 
 import base64
+import contextlib
 import copy
 import functools
 import json
@@ -26,7 +27,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from ..errors import ConflictError, ForgeError, InvalidRequestError
+from ..errors import ConflictError, ForgeError, InvalidRequestError, warn
 from ..files._destination import OutputDestination, WorkdirDestination
 from ..files._inputs import Inputs, PathLike, listed, output_path, prepare_in_place
 from ..files._spool import Spool
@@ -402,7 +403,9 @@ class Sender:
         if self.remote_workdir:
             job.workdir = WorkdirDestination(self._folder)
         elif self.inputs.outputs:
-            job.destination = OutputDestination(self._folder, self.inputs.outputs)
+            job.destination = OutputDestination(self._folder, self.inputs.outputs, self.inputs.hidden_by_outputs)
+        if job.has_unsaved_files():
+            self.transport.link.jobs_with_files[job.id] = job
 
     def add(self, job: PythonCore, name: str, items: Sequence[Item]) -> range:
         """Add calls to an open job, and return their numbers."""
@@ -447,11 +450,20 @@ class Sender:
 
     def _post_once(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
         spec = self._upload(name, items)
+        self._warn_of_unsaved_dependencies(spec["argument_jobs"])
         response = send(spec)
         if new_job := response.get("id"):
             self.workers.note_job(new_job)
             self.transport.link.manifests.append(spec["modules"])
         return response
+
+    def _warn_of_unsaved_dependencies(self, argument_jobs: Iterable[str]) -> None:
+        """Calls get the folder as it is now, without the files that the jobs which they wait for will add to it."""
+        after = [job for name in ("after", "after_any") for job in _options.as_list(self._caller.options.get(name, ()))]
+        for job_id in (*argument_jobs, *(getattr(job, "id", job) for job in after)):
+            job = self.transport.link.jobs_with_files.get(job_id)
+            if job and job.has_unsaved_files():
+                warn(f"these calls do not get the files of job {job_id}; if they need those, get its `result()` first")
 
     def _upload(self, name: str, items: Sequence[Item]) -> dict[str, Any]:
         """Upload calls of one epoch with all that they need, and return their spec."""
@@ -487,6 +499,16 @@ class Sender:
         if self._caller.is_sandboxed:
             self._last_setup = None
             if self.inputs.list_again():
+                self._input_entries = None
+
+    def read_inputs_again(self) -> None:
+        """Like `read_files_again`, but only if a named input has changed. Other changes would replace busy workers."""
+        if not self._caller.is_sandboxed or self.remote_workdir:
+            return
+        # If an input is gone, calls keep the copy that was uploaded.
+        with contextlib.suppress(InvalidRequestError, FileNotFoundError):
+            if self.inputs.list_again():
+                self._last_setup = None
                 self._input_entries = None
 
     def _forget_modules(self) -> None:

@@ -64,6 +64,9 @@ class PythonCore(TaskCore):
         is_numbered = not (self.is_single or serves_executor)
         self.output = Output(self.transport, self.id, is_numbered) if shows_output else None
 
+    def has_unsaved_files(self) -> bool:
+        return super().has_unsaved_files() or (self.destination is not None and not self.destination.is_finished)
+
     def warn_once(self, topic: str, message: str) -> None:
         if topic not in self._warned_topics:
             self._warned_topics.add(topic)

@@ -316,6 +316,8 @@ class Reader:
         self._buffer = bytearray()
         missing = self._fail_missing_calls(watch)
         self._job.save_changes()
+        if self._job.destination:
+            self._job.destination.finish()
         return missing
 
     def _count(self, outcomes: list[Outcome]) -> None:

@@ -47,6 +47,10 @@ class JobCore:
             self.status = status
         watch.show(self.status)
 
+    def has_unsaved_files(self) -> bool:
+        """Return whether files of this job have yet to arrive in the local folder."""
+        return self.workdir is not None and not self.workdir.has_saved(self.path)
+
     def save_changes(self) -> None:
         if self.workdir:
             self.workdir.save(self.transport, self.path)

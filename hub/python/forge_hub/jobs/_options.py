@@ -57,7 +57,7 @@ class JobOptions(TypedDict, total=False):
     allow_wait : bool
         Wait for credits and matching agents instead of failing.
     after : Job, str, or a sequence of them
-        Start once these jobs have succeeded.
+        Start once these jobs have succeeded. Calls do not get their files.
     after_any : Job, str, or a sequence of them
         Start once these jobs have finished, even if they fail.
     verify : str or mapping

@@ -88,6 +88,8 @@ class Environment:
             if path != entry["path"]:
                 # Calls write their outputs anew.
                 is_output = inputs.is_output(path) and entry.get("type") != "folder" and not path.endswith(".py")
+                if is_output:
+                    inputs.hidden_by_outputs.add(path)
                 if is_workdir or is_output or path.partition("/")[0] in volumes:
                     continue
                 # A call may bring its own version of any file.

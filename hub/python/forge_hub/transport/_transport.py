@@ -18,6 +18,7 @@ import ssl
 import threading
 import time
 import urllib.request
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -100,6 +101,8 @@ class Link:
     manifests: deque[str] = field(default_factory=lambda: deque(maxlen=16))
     #: The pins and wheels for recent requirements.
     packages: dict[tuple[str, ...], dict[str, Any]] = field(default_factory=dict)
+    #: The `JobCore` of each job whose files come back to this process, by ID.
+    jobs_with_files: weakref.WeakValueDictionary[str, Any] = field(default_factory=weakref.WeakValueDictionary)
     outage: _waiting.Outage = field(default_factory=_waiting.Outage)
 
     def record_delay(self, seconds: float) -> None:

@@ -13,7 +13,7 @@ use forge_adapters::command::{Axis, Pattern, WRITABLE};
 use forge_api::dependency::DependencyRequest;
 use forge_api::job::Job;
 use forge_api::task::{Task, TaskState};
-use forge_client::Request;
+use forge_client::{Body, Request};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -38,10 +38,40 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
     if is_local || path.starts_with('/') { None } else { Some((job, path)) }
 }
 
+/// Warns if tasks would find an old version of a file where a local run would find what the dependency has written.
+async fn warn_of_unseen_files(
+    session: &Session,
+    options: &RunOptions,
+    after: &DependencyRequest,
+) -> Result<(), Failure> {
+    let sends_files = options.workdir.is_some() || options.inputs.iter().any(|text| reference(text).is_none());
+    if !(sends_files || options.in_place) {
+        return Ok(());
+    }
+    let id = &after.job;
+    let job: Body<Job> = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+    let Some(spec) = job.request.as_ref().and_then(|request| request.get("spec")) else { return Ok(()) };
+    let has_workdir = !spec["workdir"].is_null();
+    let has_outputs = spec["outputs"].as_array().is_some_and(|outputs| !outputs.is_empty());
+    if sends_files && !spec["in_place"].is_null() && job.ended_at.is_none() {
+        warn(&format!(
+            "your files are sent now, while {id} may still change them; wait for it first, or run in place too"
+        ));
+    } else if options.in_place && (has_workdir || has_outputs) {
+        warn(&format!("a job in place gets the files of {id} only if you have saved them"));
+    } else if options.workdir.is_some() && has_workdir && after.folder.is_none() {
+        warn(&format!("tasks find the changes of {id} in `{id}/`; to apply them to your files, use `--after {id}=.`"));
+    }
+    Ok(())
+}
+
 impl Earlier {
     /// Looks up the jobs, and waits for those that `--each` ranges over.
     pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {
         let mut after = options.after.resolve(&session.client).await?.unwrap_or_default();
+        for dependency in &after {
+            warn_of_unseen_files(session, options, dependency).await?;
+        }
         if options.in_place {
             // An empty name means no files.
             after.iter_mut().for_each(|dependency| _ = dependency.folder.get_or_insert_default());

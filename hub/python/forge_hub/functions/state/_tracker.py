@@ -25,6 +25,7 @@ import cloudpickle
 
 from ...errors import InvalidRequestError, UnpicklableError, warn
 from ...files._inputs import Inputs
+from ...files._private import quote
 from ...files._spool import Spool
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
@@ -113,6 +114,9 @@ class Tracker:
             self._initializer_groups = []
             builder, modules, _changes = self._pickle_variables(uses)
             self._initializer_groups = builder.mutable_globals()
+            for names in builder.aliases_of_globals():
+                problem = f"the initializer uses one object through {quote(names)}"
+                warn(f"{problem}, so calls may not see what it changes there; use only one of these names")
             return builder.snapshot(self.imported, modules)
 
     def _pickle_variables(self, uses: Uses) -> tuple[_SnapshotBuilder, list[_imports.Import], dict[Key, Any]]:
@@ -340,6 +344,11 @@ class _SnapshotBuilder:
     def mutable_globals(self) -> list[Group]:
         """Return the groups that consist of the script's globals, and hold something that a call could change."""
         return [group for group in self._groups.values() if group.mutable and all(map(_replica.is_global, group.keys))]
+
+    def aliases_of_globals(self) -> list[list[str]]:
+        """Return the names in each group in which a global shares a mutable object with a module or a class."""
+        mixed = [group for group in self._groups.values() if len(set(map(_replica.is_global, group.keys))) == 2]
+        return [[self.label(key) for key in group.keys] for group in mixed]
 
     def _values(self) -> list[Value]:
         return [*self._class_definitions, *(group.value for group in self._groups.values())]
