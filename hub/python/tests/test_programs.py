@@ -21,14 +21,16 @@ PROGRAMS = ROOT / "tests/programs"
 STRIDE = 1 if os.environ.get("FORGE_FULL") == "1" else 5
 #: Without namespaces or root, the sandbox denies `chmod`, which could reach the files of the agent's owner.
 USES_CHMOD = {"chmod.sh", "generate.sh", "snapshot.py"}
+_LAST_NAMESPACE = 'echo 1 > /proc/sys/user/max_user_namespaces; exec unshare --map-user=1000 --map-group=1000 "$@"'
+#: Starts a program as an ordinary user in the last user namespace that may be created.
+WITHOUT_NAMESPACES = ["unshare", "--map-root-user", "sh", "-ec", _LAST_NAMESPACE, "-"]
 
 
 class ClusterWithoutNamespaces(Cluster):
-    """Its agent is an ordinary user in the last user namespace that may be created."""
+    """Its agent is an ordinary user, and cannot create namespaces."""
 
     def launcher(self, name: str | None) -> list[str]:
-        script = 'echo 1 > /proc/sys/user/max_user_namespaces; exec unshare --map-user=1000 --map-group=1000 "$@"'
-        return ["unshare", "--map-root-user", "sh", "-ec", script, "-"] if name == "a1" else []
+        return WITHOUT_NAMESPACES if name == "a1" else []
 
 
 class RootClusterWithoutNamespaces(Cluster):

@@ -113,6 +113,10 @@ impl Sbatch {
             Some(_) if given.is_verified() => Mode::VerifiedCopy,
             Some(_) => Mode::Copy,
         };
+        if mode == Mode::InPlace && !(given.inputs.is_empty() && given.outputs.is_empty() && given.save.is_none()) {
+            return Err(Failure::usage("a batch script runs in place, so it has no files to send or to save")
+                .with_fix("add `--workdir .` to run it in a copy of this folder"));
+        }
         let mut line = if mode == Mode::InPlace { translate::submitter_options()? } else { Vec::new() };
         if let Some(folder) = &directives.chdir {
             let entered = std::env::set_current_dir(folder);
