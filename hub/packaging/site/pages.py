@@ -12,6 +12,8 @@ from mkdocs.structure.files import File, InclusionLevel
 ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "hub/docs"
 LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?!\w+:)(?P<path>[^)#]+)(?P<anchor>#[^)]*)?\)")
+#: Where the manual's first page turns into a table of contents, which the site has as its navigation instead.
+CONTENTS = "## Tutorials"
 #: Keeps a page out of the search, where source files would crowd out the manual.
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 #: The weight of a page in the search, by the first prefix that its path has. Other pages have 1.
@@ -62,6 +64,9 @@ def on_page_markdown(markdown, page, **_):
     if origin.suffix not in (".md", ".ipynb") or not origin.exists():
         return markdown
 
+    if uri == "README.md":
+        markdown = markdown.partition(CONTENTS)[0]
+
     def redirect(link):
         target = (origin.parent / link["path"]).resolve()
         if not target.exists():
@@ -105,11 +110,12 @@ def on_post_build(config):
 
 def navigation():
     """Return the pages under each heading of the manual's index. A page belongs to the first section that lists it."""
-    pages = ["README.md"]
+    pages = ["README.md", "install.md", "release-notes.md"]
     sections = {"Home": pages}
     title = "Home"
-    listed = set()
-    for line in (MANUAL / "README.md").read_text().splitlines():
+    listed = set(pages)
+    index = (MANUAL / "README.md").read_text()
+    for line in index[index.index(CONTENTS) :].splitlines():
         if line.startswith("## "):
             title = line.removeprefix("## ")
             pages = sections[title] = []
