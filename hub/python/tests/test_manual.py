@@ -179,8 +179,8 @@ def test_commands_in_documents_and_messages_exist() -> None:
     ]
     found = set()
     for file in files:
-        # The changelog and tests name commands that are gone or wrong on purpose.
-        if file.suffix in suffixes and not re.search(r"changelog|\btests\b|/\.", name(file)):
+        # The changelog, the release notes and tests name commands that are gone or wrong on purpose.
+        if file.suffix in suffixes and not re.search(r"changelog|release-notes|\btests\b|/\.", name(file)):
             text = re.split(r"(?m)^mod tests \{", file.read_text())[0]
             found |= {(name(file), arguments) for arguments in mentions(text)}
     assert len(found) > 500
