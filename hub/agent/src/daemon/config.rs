@@ -28,7 +28,7 @@ pub struct AgentConfig {
     pub cpu_class: String,
     /// Memory to offer.
     pub memory_bytes: u64,
-    /// Disk space for scratch files and cached inputs.
+    /// Disk space for what tasks write. The limits of the caches derive from it, and come on top.
     pub disk_bytes: u64,
     /// A limit for each cache, besides its share of `disk_bytes`.
     pub cache_bytes_max: u64,

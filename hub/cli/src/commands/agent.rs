@@ -95,7 +95,7 @@ pub struct Options {
     /// Memory to offer, e.g. 16GiB [default: that of the machine, the cgroup or the Slurm job]
     #[arg(long, value_name = "SIZE")]
     memory: Option<bytesize::ByteSize>,
-    /// Disk space for scratch files and cached inputs, e.g. 100GiB [default: 80% of the free space]
+    /// Disk space for what tasks write, e.g. 100GiB; caches come on top [default: 80% of the free space]
     #[arg(long, value_name = "SIZE")]
     disk: Option<bytesize::ByteSize>,
     /// Accept only jobs of this kind (repeatable) [default: all]
