@@ -17,8 +17,10 @@ use std::sync::LazyLock;
 use utoipa::openapi::OpenApi;
 
 /// Reads that do not accept `at`, because they are not derived from the state at one log index.
-const WITHOUT_AT: [&str; 7] = [
+const WITHOUT_AT: [&str; 9] = [
     "/v1/jobs/{id}/values",
+    "/v1/jobs/{id}/receipt",
+    "/v1/providers/{id}/receipt",
     "/v1/log/pruning",
     "/v1/activity",
     "/v1/cluster",

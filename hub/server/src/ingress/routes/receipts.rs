@@ -1,4 +1,4 @@
-//! Signed receipts. They ignore `?at=`, because a past state would leave out a recall.
+//! Signed receipts. They refuse `?at=`, because a past state would leave out a recall.
 
 use crate::bodies;
 use crate::ingress::request::ApiRequest;
