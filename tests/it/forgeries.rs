@@ -4,7 +4,7 @@ use crate::verify_log::{batches, forged};
 use forge_adapters::Registry;
 use forge_api::receipt::{About, Receipt};
 use forge_event::{Digest, Event, EventBatch, Fact, signing};
-use forge_hub::bodies::receipt::is_confirmed;
+use forge_hub::records::receipt::is_confirmed;
 use forge_network::Identity;
 use forge_projections::World;
 use forge_projections::replay::{FaultCode, Options, Report, Verifier};

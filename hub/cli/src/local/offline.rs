@@ -7,7 +7,7 @@ use forge_adapters::Registry;
 use forge_api::readable::counted;
 use forge_api::receipt::{About, Receipt};
 use forge_event::{Digest, EventIndex};
-use forge_hub::bodies::receipt::is_confirmed;
+use forge_hub::records::receipt::is_confirmed;
 use forge_projections::replay::{Check, CheckedRange, CheckedUpgrade, Fault, FaultCode, Options, Report, Verifier};
 use serde::Deserialize;
 use std::collections::BTreeMap;

@@ -5,8 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 use forge_api::receipt::{About, JobFacts, LogHead, Receipt};
 use forge_api::submit;
 use forge_event::{Credits, Digest, Head, JobId};
+use forge_projections::World;
 use forge_projections::jobs::{Job, JobState};
-use forge_projections::{RetiredChange, World};
 
 /// The fields of a submission that decide its results. Clients can change most of the others.
 const QUESTION_FIELDS: [&str; 4] = ["kind", "spec", "after", "verify"];
@@ -57,28 +57,4 @@ pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
         assurance: if has_succeeded { checks.assurance(job).0 } else { "none" }.into(),
         credits: job.ending.as_ref().map_or(Credits(job.charged), |ending| ending.charged).to_string(),
     })
-}
-
-/// Returns whether `world`, the replayed state at a receipt's head, has what the receipt states.
-pub fn is_confirmed(about: &About, mut world: World) -> bool {
-    match about {
-        About::Provider(stated) => {
-            let Ok(id) = stated.id.parse() else { return false };
-            world.agents.provider(id).is_some_and(|provider| super::provider(id, &provider.name, &world) == *stated)
-        }
-        About::Job(stated) => {
-            let Ok(id) = stated.facts.id.parse() else { return false };
-            // A job may retire in the batch that finishes it.
-            for change in world.retired_changes().to_vec() {
-                if let RetiredChange::Add(record) = change {
-                    world.reinstate((*record).clone());
-                }
-            }
-            match world.jobs.get(id) {
-                Some(job) => job_facts(id, job, &world).as_ref() == Some(&stated.facts),
-                // A job that ended before the last upgrade has a later head in its receipt.
-                None => world.cluster.versions().previous().is_some_and(|previous| id.0 <= previous.last.0),
-            }
-        }
-    }
 }

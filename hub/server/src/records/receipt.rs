@@ -1,4 +1,4 @@
-//! The receipt of a finished job: the facts in the state, and the digests of its files.
+//! The receipt of a finished job, with the digests of its files, and the check of a receipt against a replayed state.
 
 use super::JobSnapshot;
 use super::blobs::blob_problem;
@@ -17,6 +17,7 @@ use forge_event::Digest;
 use forge_projections::adapter::Blobs;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::JobResult;
+use forge_projections::{RetiredChange, World};
 
 /// Returns a job's receipt, to be signed.
 ///
@@ -45,6 +46,30 @@ pub async fn of_job(requester: &Requester, snapshot: &JobSnapshot) -> Result<Rec
     let head = job.record.ending.as_ref().map_or(job.world.head, |ending| ending.head);
     let about = About::Job(Box::new(JobReceipt { facts, inputs, outputs, additions, recall }));
     Ok(bodies::receipt::receipt(job.world, head, about))
+}
+
+/// Returns whether `world`, the replayed state at a receipt's head, has what the receipt states.
+pub fn is_confirmed(about: &About, mut world: World) -> bool {
+    match about {
+        About::Provider(stated) => {
+            let Ok(id) = stated.id.parse() else { return false };
+            world.agents.provider(id).is_some_and(|provider| bodies::provider(id, &provider.name, &world) == *stated)
+        }
+        About::Job(stated) => {
+            let Ok(id) = stated.facts.id.parse() else { return false };
+            // A job may retire in the batch that finishes it.
+            for change in world.retired_changes().to_vec() {
+                if let RetiredChange::Add(record) = change {
+                    world.reinstate((*record).clone());
+                }
+            }
+            match world.jobs.get(id) {
+                Some(job) => bodies::receipt::job_facts(id, job, &world).as_ref() == Some(&stated.facts),
+                // A job that ended before the last upgrade has a later head in its receipt.
+                None => world.cluster.versions().previous().is_some_and(|previous| id.0 <= previous.last.0),
+            }
+        }
+    }
 }
 
 /// Lists each input of a built-in kind under its file name, or else under its field.
