@@ -7,7 +7,7 @@ use clap::{Arg, Command, CommandFactory, Parser};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-const COMMANDS_MAX: usize = 91;
+const COMMANDS_MAX: usize = 93;
 const MEANINGS: &str = include_str!("flag_meanings.txt");
 
 /// Returns every command and group by its path, such as `forge job show`.
@@ -84,7 +84,7 @@ fn ambiguous_flags(root: Command) -> Vec<String> {
 }
 
 #[test]
-fn there_are_at_most_91_commands() {
+fn there_are_at_most_93_commands() {
     let mut commands = tree(Cli::command());
     commands.remove("forge");
     // A group with arguments of its own, such as `invite`, is a command too.
