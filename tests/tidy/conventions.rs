@@ -7,9 +7,10 @@ use proc_macro2::{TokenStream, TokenTree};
 use serde_json::{Value, json};
 
 const OPENAPI: &str = "hub/interfaces/openapi.json";
-/// Names that others have defined: BLAS operands, wind models, a codec, a character encoding and a field of `stat`.
-const FOREIGN: [&str; 12] =
-    ["A", "B", "C", "transA", "transB", "H08", "H10", "H80", "ER11", "libvpx-vp9", "utf-8", "mtime_ns"];
+/// Names that others have defined: BLAS operands, wind models, a codec, a character encoding, and fields of `stat`
+/// and DSSE.
+const FOREIGN: [&str; 13] =
+    ["A", "B", "C", "transA", "transB", "H08", "H10", "H80", "ER11", "libvpx-vp9", "utf-8", "mtime_ns", "payloadType"];
 const SIZES: [&str; 6] = ["memory", "disk", "mb", "mib", "gb", "gib"];
 const DURATIONS: [&str; 8] = ["duration", "elapsed", "time", "timeout", "deadline", "seconds", "secs", "ns"];
 const INSTANTS: [&str; 7] = ["created", "updated", "queued", "started", "finished", "ended", "expires"];

@@ -14,7 +14,7 @@ MENTION = re.compile(r"""(?:^ *(?:\$ )?|[`"]|\$\(|exec |&& |: |  |\\n|=\S+ )forg
 # A string ends at its quote. The other endings start a task's own command, more shell code, or an explanation.
 END = re.compile(r""" -- | [|&<>#(]|  |\\n|[;)]|, |(?<![ =\\])"(?![ ]-)""")
 # These strings separate the domains of hashes and signatures.
-DOMAIN = re.compile(r"[a-z ]+ v\d(\\0.*)?|salt")
+DOMAIN = re.compile(r"[a-z ]+ v(\d|\{version\})(\\0.*)?|salt")
 OPTION = re.compile(r"(?<!\S)(--[a-z][a-z-]*[a-z]|-[a-zA-Z])(?=[ =]|$)")
 
 
