@@ -23,6 +23,8 @@ pub struct ManualAgent {
 /// An assigned shard and its stream.
 pub struct Attempt {
     pub assign: Assign,
+    /// The digest of the job's spec, which the hub does not send to the agents of release 0.2.
+    pub spec: Option<Digest>,
     send: SendStream,
     recv: RecvStream,
     assembler: Assembler,
@@ -99,10 +101,12 @@ impl ManualAgent {
         let opened = within("the hub opens a stream", self.connection.accept_bi()).await;
         let (send, mut recv) = opened.expect("the session is up");
         let mut assembler = Assembler::new();
-        match next(&mut recv, &mut assembler).await {
-            HubToAgent::Question { assign, .. } => Attempt { assign, send, recv, assembler },
+        let (assign, spec) = match next(&mut recv, &mut assembler).await {
+            HubToAgent::Question { assign, spec } => (assign, Some(spec)),
+            HubToAgent::Assign(assign) => (assign, None),
             other => panic!("expected an assignment, got {other:?}"),
-        }
+        };
+        Attempt { assign, spec, send, recv, assembler }
     }
 }
 
