@@ -140,7 +140,7 @@ def test_future_is_done_once_its_files_are_here(hub: Client) -> None:
         Path("out", name).write_text(name)
         Path("out", f"{name}.link").symlink_to(name)
 
-    with hub.options(outputs="out").executor(1) as pool:
+    with pytest.warns(ForgeWarning, match="later calls may not see"), hub.options(outputs="out").executor(1) as pool:
         for name in "xy":
             pool.submit(write, name).result()
             assert Path("out", f"{name}.link").read_text() == name

@@ -9,7 +9,7 @@ from pathlib import Path
 import joblib
 import pytest
 
-from forge_hub import Client
+from forge_hub import Client, ForgeWarning
 
 pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 
@@ -35,7 +35,8 @@ def test_each_job_continues_from_the_files_of_the_last(kind: str, request: pytes
 
 
 def test_calls_of_a_worker_share_its_copy(hub: Client) -> None:
-    with hub.options(workdir="work").executor(1) as pool:
+    # The second call would miss the file if the worker were replaced in between.
+    with pytest.warns(ForgeWarning, match="later calls may not see"), hub.options(workdir="work").executor(1) as pool:
         pool.submit(Path("work/new").absolute().write_text, "x").result()
         assert pool.submit(Path("new").read_text).result() == "x"
     assert sorted(os.listdir("work")) == ["new", "rate"]
