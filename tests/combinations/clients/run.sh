@@ -1,6 +1,6 @@
 set -eu
 save=()
-reuse_options=()
+unchanged_options=()
 retry_options=(--input failing)
 case $FILES in
 'inputs and outputs')
@@ -15,7 +15,7 @@ case $FILES in
 'in place')
     sweep_files=(--in-place)
     summary_files=(--in-place)
-    reuse_options=(--set assume_unchanged)
+    unchanged_options=(--set assume_unchanged)
     retry_options=()
     ;;
 esac
@@ -24,7 +24,7 @@ run() { forge run --memory 200M --verify "$VERIFICATION" "$@"; }
 submit() { run --each "n=1..$1" "${sweep_files[@]}" "${@:2}" -- python3 model.py '{n}'; }
 sweep() { submit "$@" "${save[@]}"; }
 retry() { forge job retry last --failed "${retry_options[@]}"; }
-reuse() { sweep "$1" --reuse last "${reuse_options[@]}"; }
+reuse() { sweep "$1" --reuse last ${2:+"${unchanged_options[@]}"}; }
 pipeline() {
     first=$(submit "$1" --detach -o id)
     run --after "$first=." "${summary_files[@]}" -- python3 model.py summarize

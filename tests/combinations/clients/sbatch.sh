@@ -1,5 +1,5 @@
 set -eu
-reuse_options=()
+unchanged_options=()
 retry_options=(--input failing)
 case $FILES in
 'inputs and outputs')
@@ -13,14 +13,14 @@ case $FILES in
 'in place')
     sweep_files=()
     summary_files=()
-    reuse_options=(--set assume_unchanged)
+    unchanged_options=(--set assume_unchanged)
     retry_options=()
     ;;
 esac
 
 sweep() { forge sbatch --wait --array="1-$1" job.sh -- --verify "$VERIFICATION" "${sweep_files[@]}" "${@:2}"; }
 retry() { forge job retry last --failed "${retry_options[@]}"; }
-reuse() { sweep "$1" --reuse last "${reuse_options[@]}"; }
+reuse() { sweep "$1" --reuse last ${2:+"${unchanged_options[@]}"}; }
 pipeline() {
     first=$(forge sbatch --parsable --array="1-$1" job.sh -- --verify "$VERIFICATION" "${sweep_files[@]}" --detach)
     forge sbatch --wait --dependency="afterok:$first" job.sh -- --verify "$VERIFICATION" "${summary_files[@]}"

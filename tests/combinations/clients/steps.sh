@@ -1,4 +1,5 @@
-# The steps of a case, for a client that defines `sweep TASKS [OPTION…]`, `retry`, `reuse TASKS` and `pipeline TASKS`.
+# The steps of a case, for a client that defines `sweep TASKS [OPTION…]`, `retry`, `reuse TASKS [unchanged]` and
+# `pipeline TASKS`.
 case $AFTERWARDS in
 nothing)
     sweep 8
@@ -16,9 +17,10 @@ reuse)
     sweep 6
     # Nothing may be reused after this change. Later runs add two tasks, and then reuse everything.
     echo 0.04 > rate
-    reuse 6
-    reuse 8
-    reuse 8
+    # In place, the hub cannot see the change, and has to refuse unless the user vouches that there is none.
+    reuse 6 || { [ "$FILES" = 'in place' ] && sweep 6; }
+    reuse 8 unchanged
+    reuse 8 unchanged
     ;;
 'dependent job')
     pipeline 8
