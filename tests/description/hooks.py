@@ -29,6 +29,7 @@ RELATED = {
     "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
     "changeJob": (*JOB, "#/time_limit"),
     "retryJob": (*JOB, *TASK_OPTIONS, "#/spec", "#/failed_only", "#/from_start"),
+    "inviteUser": ("#/name",),
     "changeUser": ("#/name",),
     "inviteAgent": ("#/provider", "#/anchor"),
     "removeAgent": ("#/refund",),
