@@ -259,9 +259,11 @@ impl Scheduler {
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.workers[e.agent];
         let capacity = e.capabilities.resources(e.cpus);
+        // Prefetched tasks may have reserved more than the agent ever had.
+        let in_use = before.reserved.at_most(before.capacity);
         // GPUs are left out of this comparison, and checked for each lease below, so that losing a GPU ends only the
         // leases that use it.
-        let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..before.reserved });
+        let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..in_use });
         self.workers.connect(e, now);
         self.notes.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         self.leases.retime(e.agent, |grant| {

@@ -3,12 +3,15 @@
 //! In each preference test, two agents differ in exactly one respect. Otherwise the first agent would get the shard.
 
 use crate::harness::Hub;
+use crate::harness::cluster::{Cluster, GIB};
 use crate::harness::fake;
 use forge_event::{
     AgentEnrolled, AgentId, AgentLink, AgentsObserved, BlobRecorded, Capabilities, Digest, DurationMs,
     EnrolmentCreated, EventIndex, Fact, FailureCode, JobCancelRequested, JobId, JobLimit, JobSubmitted, KeyCreated,
-    KeyId, LeaseId, Limits, NodeId, Observation, ProjectId, Requirements, Runs, Scope, ShardReportedFailed,
+    KeyId, LeaseId, LeasesRenewed, Limits, NodeId, Observation, ProjectId, Requirements, Runs, Scope,
+    ShardReportedFailed,
 };
+use forge_projections::adapter::TaskVerdict;
 use forge_projections::explain::Explainer;
 
 struct Fixture {
@@ -286,6 +289,27 @@ fn agent_that_returns_with_fewer_cpus_loses_its_leases() {
     let joined = fixture.hub.joined(agent, NodeId(1), 1, Hub::capabilities());
     fixture.hub.batch(vec![joined]).unwrap();
     assert_eq!(fixture.hub.leases(agent), []);
+}
+
+#[test]
+fn agent_that_returns_unchanged_keeps_leases_that_exceed_its_memory() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent(2, 2);
+    let job = cluster.job(1000, 1);
+    for _ in 0..8 {
+        let task = Runs::one(cluster.hub.leases(agent)[0].shard);
+        cluster.hub.advance(10, |_| ());
+        cluster.commit(cluster.hub.received(agent, job, 1, task, fake::task_result(TaskVerdict::Succeeded, 10)));
+    }
+    // The prefetched tasks turn out to be long.
+    cluster.hub.advance(20_000, |_| ());
+    let grants = cluster.hub.leader.world.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
+    cluster.commit(LeasesRenewed { agent, epoch: cluster.hub.epoch(agent), grants });
+    assert!(cluster.hub.leader.world.scheduler.workers()[agent].reserved.memory_bytes > 2 * GIB);
+
+    let leases = cluster.hub.leases(agent);
+    cluster.connect(agent, 2, 2);
+    assert_eq!(cluster.hub.leases(agent), leases);
 }
 
 #[test]

@@ -32,10 +32,14 @@ impl Cluster {
 
     pub fn agent(&mut self, cpus: u32, memory_gib: u64) -> AgentId {
         let agent = self.hub.agent(self.provider);
+        self.connect(agent, cpus, memory_gib);
+        agent
+    }
+
+    pub fn connect(&mut self, agent: AgentId, cpus: u32, memory_gib: u64) {
         let commands = CommandConsent { projects: vec![self.project.to_string()], ..CommandConsent::default() };
         let capabilities = Capabilities { commands, memory_bytes: memory_gib * GIB, ..Hub::capabilities() };
         self.commit(self.hub.joined(agent, NodeId(1), cpus, capabilities));
-        agent
     }
 
     pub fn job(&mut self, task_count: u64, memory_gib: u64) -> JobId {
