@@ -16,11 +16,12 @@ const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
 /// highest retired id, a dependency in a submission or a failure, the last job and the range of jobs
 /// that an agent has worked on, and the evidence for its trust level, for a review of its earnings and for its outvoting.
-const FIXED_SIZE_FIELDS: [&str; 8] = [
+const FIXED_SIZE_FIELDS: [&str; 9] = [
     "last_job: Some(",
     "retired_max: Some(",
     "Dependency { job: ",
     "DependencyDeleted(",
+    "code: UnknownJob",
     "jobs: Some((",
     "evidence: Some((",
     "Review { amount: ",
