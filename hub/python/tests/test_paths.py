@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import forge_hub
+from forge_hub.files import _folder
 
 FIXTURES = Path(__file__).parents[3] / "tests/paths"
 LIST_FILES = ["find", ".", "(", "!", "-type", "d", "-o", "-empty", ")", "-printf", "%P "]
@@ -154,3 +155,14 @@ def test_declared_output_replaces_its_earlier_version_but_no_other_unsent_file(l
         else:
             hub.options(workdir=".", outputs=["out", "*.csv"]).run(command).result()
     assert [Path(name).read_text() for name in ("out/a", "notes", ".notes.csv")] == ["new\n", "old\n", "old\n"]
+
+
+def test_folder_that_is_deleted_while_its_parent_is_read_is_left_out(tmp_path):
+    (tmp_path / "scratch").mkdir()
+    (tmp_path / "settings").touch()
+
+    def delete_scratch(path):
+        if path.name == "settings":
+            (tmp_path / "scratch").rmdir()
+
+    assert list(_folder.walk(tmp_path, delete_scratch).files) == ["settings"]

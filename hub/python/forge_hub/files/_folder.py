@@ -56,8 +56,14 @@ def walk(
         folder, inherited = (pending or postponed).popleft()
         parent = root / folder
         before_listing(parent)
-        with os.scandir(parent) as entries:
-            names = sorted(entry.name for entry in itertools.islice(entries, entries_max + 1))
+        try:
+            with os.scandir(parent) as entries:
+                names = sorted(entry.name for entry in itertools.islice(entries, entries_max + 1))
+        except FileNotFoundError:
+            # Another program may have deleted a temporary folder since its parent was listed.
+            if folder:
+                continue
+            raise
         if len(names) > entries_max:
             listing.unlisted.append(folder)
             continue
