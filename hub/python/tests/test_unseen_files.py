@@ -73,6 +73,19 @@ with hub.options(inputs="out").executor(2) as pool:
     assert run(lab, script) == ("['out/a']\n['out/a', 'out/b']\n", [])
 
 
+def test_busy_executor_refuses_a_call_whose_input_is_gone(lab):
+    script = """
+write("a")
+with hub.options(inputs="out/a").executor(2) as pool:
+    slow = pool.submit(time.sleep, 8)
+    print(pool.submit(names).result())
+    os.remove("out/a")
+    error = pool.submit(names).exception()
+    assert not slow.done()
+    print("out/a" in str(error), slow.result())"""
+    assert run(lab, script) == ("['out/a']\nTrue None\n", [])
+
+
 def test_initializer_that_changes_an_object_with_two_names_is_reported(lab):
     Path("settings.py").write_text("table = None\n")
     script = """

@@ -16,7 +16,6 @@ item
 from __future__ import annotations
 
 import base64
-import contextlib
 import copy
 import functools
 import json
@@ -503,13 +502,9 @@ class Sender:
 
     def read_inputs_again(self) -> None:
         """Like `read_files_again`, but only if a named input has changed. Other changes would replace busy workers."""
-        if not self._caller.is_sandboxed or self.remote_workdir:
-            return
-        # If an input is gone, calls keep the copy that was uploaded.
-        with contextlib.suppress(InvalidRequestError, FileNotFoundError):
-            if self.inputs.list_again():
-                self._last_setup = None
-                self._input_entries = None
+        if self._caller.is_sandboxed and not self.remote_workdir and self.inputs.list_again():
+            self._last_setup = None
+            self._input_entries = None
 
     def _forget_modules(self) -> None:
         self.transport.link.manifests.clear()
