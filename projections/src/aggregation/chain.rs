@@ -18,7 +18,10 @@ use forge_event::{
 use serde::{Deserialize, Serialize};
 
 /// How long an accepted result may remain unsigned before it is voided, unless its lease had a longer grace period.
-pub const SIGNATURE_WAIT: DurationMs = DurationMs(10_000);
+///
+/// A grace period starts only once the hub has noticed a silent connection, but this time starts with the result. It
+/// exceeds the two together, so that an outage which costs no lease costs no result either.
+pub const SIGNATURE_WAIT: DurationMs = DurationMs(20_000);
 /// Maximum number of unsigned results per agent.
 pub const UNSIGNED_COUNT_MAX: u64 = 4096;
 

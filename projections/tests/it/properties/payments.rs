@@ -8,6 +8,7 @@ use forge_event::{
     AgentId, AgentLost, JobId, JobSubmitted, LeaseId, LostReason, NodeId, ProjectId, RetentionChanged, Runs,
     TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
 };
+use forge_projections::aggregation::SIGNATURE_WAIT;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::JobState;
 use forge_projections::ledger::Account;
@@ -167,7 +168,7 @@ fn unsigned_spot_check_does_not_make_an_agent_share_twice() {
     let job = f.start_checked_job(first, RIGHT, &[silent]);
     f.join(checker);
     f.deliver(silent, RIGHT);
-    f.hub.advance(10_000, |_| {});
+    f.hub.advance(SIGNATURE_WAIT.0, |_| {});
     f.finish(job, &[checker]);
     assert_eq!([first, silent, checker].map(|agent| f.held(agent)), [500_000, 0, 500_000]);
 }
