@@ -1,7 +1,7 @@
 //! Deleting blobs, jobs and projects, and retention periods.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, PROJECT, npy_matrix, null_job, put_blob, until_true};
+use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT, npy_matrix, null_job, put_blob, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -86,6 +86,27 @@ async fn deleted_job_takes_only_its_own_files_and_leaves_the_ledger_intact() {
     assert_eq!(client.get(&cancelled_path).await.is(200).json()["inputs"][0]["bytes"], Value::Null);
     let retry = client.post(&format!("{cancelled_path}/retry"), json!({})).await.is(422).json();
     assert_eq!(retry["errors"][0]["code"], "blob_missing", "{retry}");
+}
+
+#[tokio::test]
+#[ignore = "waits until an unsigned result is voided"]
+async fn deletion_waits_for_an_agent_that_never_signs() {
+    let mut cluster = LocalCluster::start().await;
+    let provider = cluster.provider().await;
+    let token = cluster.agent_token(&provider).await;
+    let (_, dir) = cluster.enrol(&token).await;
+    let agent = ManualAgent::connect(&dir, 1).await;
+    let client = cluster.client();
+    let job = Job::submit(&client, null_job(1, 0)).await;
+    let mut attempt = agent.attempt().await;
+    let (_, result) = attempt.result();
+    attempt.write(&result).await;
+    attempt.response().await;
+    client.post(&format!("/v1/jobs/{}/cancel", job.id), json!({})).await.is(200);
+
+    client.delete(&format!("/v1/jobs/{}", job.id)).await.is(204);
+    let voided = list(&client, "/v1/events?type=credit.voided").await;
+    assert_eq!(voided.len(), 1, "{voided:?}");
 }
 
 #[tokio::test]

@@ -41,15 +41,15 @@ const PATH_LOGGED_BYTES_MAX: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RequestKind {
     Short,
-    /// A long poll or a log export.
+    /// A long poll, a log export, or the deletion of jobs, which waits for them to settle.
     LongPoll,
     /// The upload or download of a blob, a task's file or part of a backup. Also an upgrade, which copies the state.
     Transfer,
 }
 
 impl RequestKind {
-    /// Classifies a request by its path, query and `Prefer` header.
-    pub fn of(uri: &Uri, headers: &HeaderMap) -> RequestKind {
+    /// Classifies a request by its method, path, query and `Prefer` header.
+    pub fn of(method: &Method, uri: &Uri, headers: &HeaderMap) -> RequestKind {
         let mut preferences = headers.get_all("prefer").iter().filter_map(|p| p.to_str().ok());
         let mut parameters = uri.query().unwrap_or_default().split('&');
         // Backups, the files of tasks and blobs are all transfers. So is `/files`, to which the dashboard uploads.
@@ -57,6 +57,9 @@ impl RequestKind {
         // A task's files are under `/v1/jobs/JOB/tasks/TASK/files`.
         let is_task_file = uri.path().starts_with("/v1/jobs/")
             && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));
+        let is_job_or_group = uri.path().starts_with("/v1/jobs/") || uri.path().starts_with("/v1/groups/");
+        // The dashboard deletes jobs and groups by posting to their `/delete`.
+        let deletes_jobs = (method == Method::DELETE && is_job_or_group) || uri.path().ends_with("/delete");
         if is_backup
             || is_task_file
             || matches!(uri.path(), "/v1/blobs" | "/files" | "/v1/cluster/upgrade")
@@ -66,6 +69,7 @@ impl RequestKind {
         } else if preferences.any(|p| p.contains("wait"))
             || parameters.any(|p| p.starts_with("wait="))
             || uri.path().ends_with("/export")
+            || deletes_jobs
         {
             RequestKind::LongPoll
         } else {
@@ -182,7 +186,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     caller.set(|state| state.connection = connection);
     caller.set(|state| state.origin = Origin::of(request.uri(), request.headers(), rest.serves_tls));
     request.extensions_mut().insert(caller.clone());
-    let kind = RequestKind::of(request.uri(), request.headers());
+    let kind = RequestKind::of(request.method(), request.uri(), request.headers());
     let deadline = started + kind.timeout();
     request.extensions_mut().insert(Deadline(deadline));
     let browser_headers = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };

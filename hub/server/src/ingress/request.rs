@@ -89,7 +89,7 @@ impl FromRequestParts<RestState> for ApiRequest {
             caller.set_rate_limit(remaining);
         }
         rate_check?;
-        let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
+        let is_long_poll = RequestKind::of(&parts.method, &parts.uri, &parts.headers) == RequestKind::LongPoll;
         let long_poll = if is_long_poll { Some(rest.concurrency.acquire_for(tenant, key.user)?) } else { None };
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());

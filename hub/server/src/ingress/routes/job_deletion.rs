@@ -7,10 +7,12 @@ use crate::records::expiry;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_event::{DurationMs, JobDeleted, Permission, Reach};
+use forge_projections::aggregation::SIGNATURE_WAIT;
 use serde_json::Value;
 
-/// How long to wait for agents to sign the last results of a job that has only just ended.
-pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(5000);
+/// How long to wait for the last results of a job that has only just ended to be signed or, if their agent is lost,
+/// voided. Clients give up on a silent request after 30 s.
+pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(SIGNATURE_WAIT.0 + 5000);
 
 /// Deletes a finished job with its result and its output files.
 ///
