@@ -268,7 +268,8 @@ impl LocalCluster {
 
     /// Starts a process for the agent that is enrolled in `dir`, and waits until it has connected.
     pub async fn run_agent(&self, dir: &Path) -> Process {
-        let arguments = ["agent", "run", "--cpus", "1", "--data", dir.to_str().expect("paths are UTF-8")];
+        let arguments =
+            ["agent", "run", "--cpus", "1", "--hostname", "test", "--data", dir.to_str().expect("paths are UTF-8")];
         let mut process = expect_ok(Process::start(&self.cluster.program, &arguments, dir));
         expect_ok(process.read(forge_local_cluster::WAIT).await);
         process

@@ -51,8 +51,8 @@ async fn run() -> anyhow::Result<ExitCode> {
     match arguments[..] {
         ["hub", "start", "--no-create", "-o", "json", "--data", _] => node(dir).await,
         ["hub", "recover", ref flags @ .., "--data", _] => recover(dir, flags == ["--force"]).await,
-        ["agent", "run", "--cpus", cpus, ref flags @ .., "--data", _] => {
-            agent(dir, cpus.parse().context("--cpus")?, flags).await
+        ["agent", "run", "--cpus", cpus, "--hostname", host, ref flags @ .., "--data", _] => {
+            agent(dir, cpus.parse().context("--cpus")?, host, flags).await
         }
         _ => bail!("unknown arguments: {arguments:?}"),
     }
@@ -104,7 +104,7 @@ async fn recover(dir: &Path, force: bool) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn agent(dir: &Path, cpus: u32, flags: &[&str]) -> anyhow::Result<ExitCode> {
+async fn agent(dir: &Path, cpus: u32, host: &str, flags: &[&str]) -> anyhow::Result<ExitCode> {
     let commands = match flags {
         [] => CommandConsent::default(),
         ["--allow-project", project, terms @ ..] => CommandConsent {
@@ -117,8 +117,14 @@ async fn agent(dir: &Path, cpus: u32, flags: &[&str]) -> anyhow::Result<ExitCode
         _ => bail!("unknown flags: {flags:?}"),
     };
     let sandbox = forge_agent::runner::SandboxMode::Auto;
-    let config =
-        AgentConfig { cpus, commands, sandbox, checkpoint_interval: CHECKPOINT_INTERVAL, ..AgentConfig::new(dir) };
+    let config = AgentConfig {
+        cpus,
+        host: host.into(),
+        commands,
+        sandbox,
+        checkpoint_interval: CHECKPOINT_INTERVAL,
+        ..AgentConfig::new(dir)
+    };
     let agent = forge_agent::Fleet::default().start(config).await?;
     let mut line = first_line();
     let ready = tokio::select! {

@@ -345,7 +345,9 @@ impl LocalCluster {
         let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
         let cpus = options.cpus.to_string();
         let project = if options.runs_commands { Some(self.default_project().await?) } else { None };
-        let mut arguments = vec!["agent", "run", "--cpus", &cpus];
+        // Agents are shown by their host names, which would all be the same.
+        let hostname = format!("machine{}", self.agents.len() + 1);
+        let mut arguments = vec!["agent", "run", "--cpus", &cpus, "--hostname", &hostname];
         if let Some(project) = &project {
             self.client()?.allow_provider(project, &provider).await?;
             arguments.extend(["--allow-project", project, "--allow-network", "--sandbox=auto"]);
