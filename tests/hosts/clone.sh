@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the README's two commands in a clone of HEAD, as an ordinary user of a minimal Debian that has only the
 # prerequisites which the README names, and prints the time and disk space that they take. In between, it follows the
-# README's setup without the Rust toolchain, and makes a Python call.
+# README's setup without the Rust toolchain, and makes a Python call. Last, it runs the README's examples.
 # With CLONE_ROOT=DIR, that system and its build are kept there for the next run.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -47,7 +47,10 @@ enter_system() {
         )
         time cargo test --workspace --no-run
         time cargo test --workspace --no-fail-fast
-        du -sh target'
+        du -sh target
+        python=$(realpath -s "$(tests/python hub/python/requirements-test.txt)")
+        FORGE=$PWD/target/debug/forge env -C hub/python \
+            "$python" -m pytest "tests/test_manual.py::test_page_works_as_written[README.md]"'
 }
 
 [ "${1:-}" != --enter ] || enter_system
