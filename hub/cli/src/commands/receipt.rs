@@ -111,7 +111,7 @@ pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> Comman
             let checked = check_folder("inputs", job.inputs, inputs.as_deref(), file, hint)?;
             lines.push(("inputs", checked));
             let hint =
-                format!("it must have only what `forge job result {} --save DIR` writes to an empty one", job.facts.id);
+                format!("`forge job result {} --save DIR` writes exactly the outputs to a new folder", job.facts.id);
             let checked = check_folder("outputs", Some(job.outputs), outputs.as_deref(), file, &hint)?;
             lines.push(("outputs", checked));
         }
