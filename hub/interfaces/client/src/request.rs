@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// How long a request is retried by default.
 const RETRY_FOR: Duration = Duration::from_secs(30);
+/// How long the hub may hold the deletion of a job, until its last results are signed or voided.
+const SETTLE_WAIT: Duration = Duration::from_secs(25);
 
 /// A request that can be sent to any node.
 pub struct Request {
@@ -61,7 +63,10 @@ impl Request {
 
     /// Creates a `DELETE` request.
     pub fn delete(path: impl Into<String>) -> Request {
-        Request { method: Method::DELETE, ..Request::get(path) }
+        let request = Request::get(path);
+        let deletes_jobs = request.path.starts_with("/v1/jobs/") || request.path.starts_with("/v1/groups/");
+        let wait = if deletes_jobs { SETTLE_WAIT } else { Duration::ZERO };
+        Request { method: Method::DELETE, wait, ..request }
     }
 }
 

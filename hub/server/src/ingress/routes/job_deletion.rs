@@ -11,7 +11,7 @@ use forge_projections::aggregation::SIGNATURE_WAIT;
 use serde_json::Value;
 
 /// How long to wait for the last results of a job that has only just ended to be signed or, if their agent is lost,
-/// voided. Clients give up on a silent request after 30 s.
+/// voided. Both `forge-client` and the Python client have to wait at least as long.
 pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(SIGNATURE_WAIT.0 + 5000);
 
 /// Deletes a finished job with its result and its output files.
