@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 
 /// How long an accepted result may remain unsigned before it is voided, unless its lease had a longer grace period.
 ///
-/// A grace period starts only once the hub has noticed a silent connection, but this time starts with the result. It
-/// exceeds the two together, so that an outage which costs no lease costs no result either.
+/// A grace period starts only once the hub has noticed a silent connection, but this time starts with the result. For
+/// short shards it exceeds the two together, which gives the hub time to notice its own outage and pause the clock.
 pub const SIGNATURE_WAIT: DurationMs = DurationMs(20_000);
 /// Maximum number of unsigned results per agent.
 pub const UNSIGNED_COUNT_MAX: u64 = 4096;
