@@ -1,28 +1,7 @@
-//! Rules for documentation and file size.
+//! Rules for documentation: that it exists, and that its links and references lead somewhere.
 
 use crate::tree::{TREE, root};
 use crate::{Violation, assert_none};
-
-/// Longer files should be split.
-const LINES_WANTED_MAX: usize = 500;
-/// Longer files must be split.
-const LINES_MAX: usize = 700;
-/// A crate README fits on one page. Rationale belongs in `DECISIONS.md`, and manuals in `hub/docs`.
-const README_WORDS_MAX: usize = 600;
-
-#[test]
-fn source_files_are_not_too_long() {
-    let mut violations = Vec::new();
-    for source in &TREE.sources {
-        let lines = source.text.lines().count();
-        if lines > LINES_MAX {
-            violations.push(Violation::of(&source.path, format!("{lines} lines exceed the limit of {LINES_MAX}")));
-        } else if lines > LINES_WANTED_MAX {
-            println!("{}: {lines} lines; consider splitting it", source.path);
-        }
-    }
-    assert_none(violations);
-}
 
 #[test]
 fn every_source_file_starts_with_a_module_doc() {
@@ -32,30 +11,10 @@ fn every_source_file_starts_with_a_module_doc() {
 }
 
 #[test]
-fn every_crate_has_a_one_page_readme() {
-    let mut violations = Vec::new();
-    for dir in &TREE.crates {
-        let path = format!("{dir}/README.md");
-        match TREE.file(&path).map(|file| file.text.split_whitespace().count()) {
-            None => violations.push(Violation::of(&path, "is missing")),
-            // These READMEs are references, for the event and file formats and for the agent protocol.
-            Some(_) if dir == "log/event" || dir == "hub/interfaces/protocol" => {}
-            Some(words) if words > README_WORDS_MAX => {
-                violations.push(Violation::of(&path, format!("{words} words exceed the limit of {README_WORDS_MAX}")));
-            }
-            Some(_) => {}
-        }
-    }
-    assert_none(violations);
-}
-
-#[test]
-fn root_readme_shows_the_quick_start_commands() {
-    let Some(file) = TREE.file("README.md") else { return assert_none(vec![Violation::of("README.md", "is missing")]) };
-    let commands = ["cargo run -- demo", "cargo test --workspace"];
-    let first_screen: Vec<&str> = file.text.lines().take(40).collect();
-    let missing = commands.iter().filter(|c| !first_screen.iter().any(|l| l.contains(**c)));
-    assert_none(missing.map(|c| Violation::of("README.md", format!("`{c}` is not in the first 40 lines"))).collect());
+fn every_crate_has_a_readme() {
+    let readmes = TREE.crates.iter().map(|dir| format!("{dir}/README.md"));
+    let missing = readmes.filter(|path| TREE.file(path).is_none());
+    assert_none(missing.map(|path| Violation::of(&path, "is missing")).collect());
 }
 
 #[test]

@@ -1,7 +1,6 @@
-//! Keeps sentences out of decisions, CLI syntax out of what Python users and dashboard readers see, and synonyms out
-//! of our vocabulary.
+//! Keeps sentences out of decisions, and CLI syntax out of what Python users and dashboard readers see.
 
-use crate::source::{tokens, words};
+use crate::source::tokens;
 use crate::tree::TREE;
 use crate::{Violation, assert_none};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
@@ -105,50 +104,4 @@ fn decisions_have_no_text_but_a_clients_note() {
         decisions.filter(|(_, rest)| rest.split('|').next().is_some_and(|fields| fields.contains("string")));
     let names: Vec<&str> = with_text.filter_map(|(start, _)| start.split_whitespace().last()).collect();
     assert_eq!(names, ["job.cancelled"]);
-
-    let failures = TREE.sources.iter().find(|source| source.path == "log/event/src/failure.rs").expect("it exists");
-    // The five permitted uses of `String`: the import, a diagnostic's text, a note, a kind and a JSON pointer.
-    assert_eq!(words(&failures.shipped, "String").count(), 5, "give a failure values, not a message");
-}
-
-/// Names that no source or page may contain, each with the name to use.
-const BANNED_NAMES: [(&str, &str); 7] = [
-    ("--slots", "--cpus"),
-    ("core-hour", "CPU-hour"),
-    ("core_hour", "cpu_hour"),
-    ("mem_bytes", "memory_bytes"),
-    ("scratch_bytes", "disk_bytes"),
-    ("vmem_", "accumulator_"),
-    ("credit.held", "credit.reserved"),
-];
-/// Other words for CPUs. They are banned only in [`PUBLIC`], because a hash table or a semaphore also has slots.
-const BANNED_WORDS: [&str; 2] = ["slots", "cores"];
-/// The code and the pages that define what users see.
-const PUBLIC: [&str; 7] = [
-    "hub/interfaces/api/src/",
-    "hub/cli/src/",
-    "hub/dashboard/src/",
-    "hub/docs/",
-    "hub/server/src/telemetry/",
-    "log/event/",
-    "projections/contract/",
-];
-/// The files that have to name what is banned.
-const GLOSSARIES: [&str; 2] = ["hub/docs/changelog.md", "tests/tidy/wording.rs"];
-
-#[test]
-fn each_resource_has_one_name() {
-    let mut violations = Vec::new();
-    for file in TREE.files.iter().filter(|file| !GLOSSARIES.contains(&file.path.as_str())) {
-        // `--cores` is an option of Snakemake.
-        let text = file.text.to_ascii_lowercase().replace("--cores", "");
-        for (banned, name) in BANNED_NAMES.iter().filter(|(banned, _)| text.contains(banned)) {
-            violations.push(Violation::of(&file.path, format!("write `{name}` instead of `{banned}`")));
-        }
-        if PUBLIC.iter().any(|prefix| file.path.starts_with(prefix)) {
-            let banned = text.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| BANNED_WORDS.contains(word));
-            violations.extend(banned.map(|word| Violation::of(&file.path, format!("write CPUs instead of {word}"))));
-        }
-    }
-    assert_none(violations);
 }

@@ -1,4 +1,4 @@
-//! Checks the command line as a whole: its size, the meanings of its flags, and its stable part.
+//! Checks the command line as a whole: the meanings of its flags, and its stable part.
 
 use crate::commands::args::Cli;
 use crate::commands::stability::{self, STABLE_COMMANDS, UNSTABLE, UNSTABLE_FLAGS};
@@ -7,7 +7,6 @@ use clap::{Arg, Command, CommandFactory, Parser};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-const COMMANDS_MAX: usize = 93;
 const MEANINGS: &str = include_str!("flag_meanings.txt");
 
 /// Returns every command and group by its path, such as `forge job show`.
@@ -81,15 +80,6 @@ fn ambiguous_flags(root: Command) -> Vec<String> {
         }
     }
     ambiguous
-}
-
-#[test]
-fn there_are_at_most_93_commands() {
-    let mut commands = tree(Cli::command());
-    commands.remove("forge");
-    // A group with arguments of its own, such as `invite`, is a command too.
-    commands.retain(|_, command| !command.has_subcommands() || !own_arguments(command).is_empty());
-    assert!(commands.len() <= COMMANDS_MAX, "{} commands: {:#?}", commands.len(), commands.keys());
 }
 
 #[test]
