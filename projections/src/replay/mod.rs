@@ -7,6 +7,7 @@
 //! adapter cannot decode, so callers that replay untrusted logs must catch panics.
 
 mod coverage;
+mod difference;
 mod recheck;
 mod report;
 mod verifier;

@@ -143,7 +143,8 @@ impl Rechecker<'_> {
             let part = self.report.world.checkpoint_part(lease, e.cells, self.adapters);
             let checks = part.map(|part| part.check(&e.inline));
             if checks != Some(e.checks) {
-                let detail = alloc::format!("validating the checkpoint of {lease} yields {checks:?}");
+                let detail =
+                    alloc::format!("validating the checkpoint of {lease} gives another outcome than the log has");
                 return Err((FaultCode::ResultDiffers, detail));
             }
             self.report.rechecked += 1;

@@ -1,6 +1,7 @@
 //! Replays an archive batch by batch. It stops at the first fault, since the state after that is meaningless.
 
 use super::coverage::{Check, CheckedRange, CheckedUpgrade};
+use super::difference;
 use super::recheck::{Rechecker, UnsignedResults};
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
@@ -86,10 +87,6 @@ type BatchFault = (FaultCode, Option<EventIndex>, String);
 
 /// Maximum number of ranges in a report. A range ends when a leader with another release takes over.
 const RANGES_MAX: usize = 65_536;
-
-/// How much of two differing events is shown, and how much of that precedes the difference.
-const SHOWN_CHARS: usize = 120;
-const SHOWN_CHARS_BEFORE: usize = 40;
 
 /// Converts an error in reading an archive to a fault that names no event.
 fn unreadable(error: ArchiveError) -> BatchFault {
@@ -413,25 +410,7 @@ impl<'a> Verifier<'a> {
         }
         let equal_count = derived.iter().zip(&batch.decisions).take_while(|(a, b)| a == b).count();
         let index = EventIndex(batch.first().0 + (batch.facts.len() + equal_count) as u64);
-        let (ours, theirs) = match (derived.get(equal_count), batch.decisions.get(equal_count)) {
-            (Some(ours), Some(theirs)) if ours.name() == theirs.name() => difference(ours, theirs),
-            (ours, theirs) => {
-                let name = |event: Option<&Event>| event.map_or("nothing", Event::name).to_string();
-                (name(ours), name(theirs))
-            }
-        };
-        let detail = alloc::format!("the rules derive {ours}, but the log has {theirs}");
+        let detail = difference::describe(derived.get(equal_count), batch.decisions.get(equal_count));
         Err((FaultCode::DecisionDiffers, Some(index), detail))
     }
-}
-
-/// Returns excerpts of two events of the same type, around their first difference.
-fn difference(ours: &Event, theirs: &Event) -> (String, String) {
-    let [a, b] = [ours, theirs].map(|event| alloc::format!("{event:?}"));
-    let common_prefix_chars = a.chars().zip(b.chars()).take_while(|(a, b)| a == b).count();
-    let excerpt = |text: &str| -> String {
-        let around = text.chars().skip(common_prefix_chars.saturating_sub(SHOWN_CHARS_BEFORE)).take(SHOWN_CHARS);
-        alloc::format!("{} (… {} …)", ours.name(), around.collect::<String>())
-    };
-    (excerpt(&a), excerpt(&b))
 }
