@@ -159,6 +159,7 @@ async fn critical_job_requires_two_providers() {
     let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "critical"}});
     let rejected = cluster.client().post("/v1/jobs", job.clone()).await.is(422);
     assert_eq!(rejected.json()["errors"][0]["pointer"], "#/verify/mode");
+    assert!(rejected.json().to_string().contains("redundant:100"), "{}", rejected.json());
     cluster.start_agents(1, 1).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
 }

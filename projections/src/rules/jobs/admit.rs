@@ -246,6 +246,14 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             return Ok(());
         }
     }
+    // A new team hub has one provider. The modes that ask for no particular number of providers let its agents check
+    // each other, and `redundant` at 100% is the one that still checks every result.
+    let fix = if providers.len() == 1 {
+        "use the mode `redundant` at 100 percent (`redundant:100`), in which agents of one provider check each other, \
+         or connect agents from another provider"
+    } else {
+        "connect agents from another provider, or leave out `verify`"
+    };
     Err(Rejection::Invalid(alloc::vec![FieldFault {
         pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/mode" }.into(),
         code: "out_of_range".into(),
@@ -253,7 +261,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             "this verification needs matching agents from {needed} providers, but those connected are from {}",
             providers.len()
         ),
-        fix: Some("connect agents from another provider, or leave out `verify`".into()),
+        fix: Some(fix.into()),
     }]))
 }
 
