@@ -57,7 +57,12 @@ pub fn holds_a_node(dir: &Path) -> bool {
 /// Fails on I/O errors.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    // A file that exists would keep its owner and its mode, and another user may have put it there.
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
@@ -211,6 +216,18 @@ impl RecoveryAdvice {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn private_file_does_not_inherit_the_mode_of_a_planted_one() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let planted = dir.path().join("secret.tmp");
+        fs::write(&planted, "").expect("write file");
+        fs::set_permissions(&planted, Permissions::from_mode(0o666)).expect("set permissions");
+
+        let path = dir.path().join("secret.key");
+        write_private(&path, b"key").expect("write private file");
+        assert_eq!(fs::metadata(&path).expect("read metadata").permissions().mode() & 0o777, 0o600);
+    }
 
     /// Creates a world-readable directory containing every required file.
     fn world_readable_dir() -> tempfile::TempDir {
