@@ -27,6 +27,7 @@ READS = """
 /v1/blobs/{AGE[blob]}
 /v1/blobs/{AGE[blob]}/blocks
 /v1/cluster
+/v1/cluster/summary
 /v1/cluster/retention
 /v1/events
 /v1/events?order=desc

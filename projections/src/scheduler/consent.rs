@@ -132,6 +132,11 @@ impl Workers {
         entries.map(|((project, _), outvoted)| (*project, *outvoted))
     }
 
+    /// Returns every agent that a project gives only verified work, with that project.
+    pub fn all_outvotes(&self) -> impl Iterator<Item = (ProjectId, AgentId, Outvoted)> {
+        self.outvoted.iter().map(|((project, agent), outvoted)| (*project, *agent, *outvoted))
+    }
+
     pub(crate) fn outvoted_of(&self, project: ProjectId) -> impl Iterator<Item = AgentId> {
         self.outvoted.of(project).map(|(agent, _)| *agent)
     }

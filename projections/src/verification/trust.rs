@@ -121,6 +121,11 @@ impl Trust {
         self.reputations.get(&id)
     }
 
+    /// Returns the track record of every enrolled agent.
+    pub fn reputations(&self) -> impl Iterator<Item = (AgentId, &Reputation)> {
+        self.reputations.iter().map(|(id, reputation)| (*id, reputation))
+    }
+
     /// Returns whether an agent has been removed for good.
     pub fn is_removed(&self, id: AgentId) -> bool {
         self.get(id).is_some_and(Reputation::is_removed)

@@ -1,4 +1,4 @@
-//! Recent throughput, per minute.
+//! Recent throughput and verification, per minute.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -13,6 +13,29 @@ pub struct Minute {
     pub shards: u64,
     pub jobs_succeeded: u64,
     pub jobs_failed: u64,
+    /// Present only if the activity covers the whole cluster, because a client must not learn when its results are
+    /// being checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checks: Option<CheckOutcomes>,
+}
+
+/// The outcomes of checking results, both of built-in kinds and of tasks.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize, ToSchema)]
+pub struct CheckOutcomes {
+    /// Results that another agent has reproduced.
+    pub confirmed: u64,
+    /// Results that lost against those of other agents, or that failed the hub's structural checks.
+    pub wrong: u64,
+    /// Checks that ended without a verdict, for example because no other agent could run the shard.
+    pub undecided: u64,
+}
+
+impl std::ops::AddAssign for CheckOutcomes {
+    fn add_assign(&mut self, other: CheckOutcomes) {
+        self.confirmed += other.confirmed;
+        self.wrong += other.wrong;
+        self.undecided += other.undecided;
+    }
 }
 
 /// Activity during the last hour.

@@ -58,6 +58,11 @@ pub struct Attempt {
     pub outcome: Option<AttemptOutcome>,
     /// Whether the program failed or the agent lost the work, as opposed to a success or a planned stop.
     pub failed: bool,
+    /// Whether the attempt's result is known to be wrong: it failed the hub's structural checks, it was outvoted, or
+    /// its agent was found dishonest and the result differs from the one that the job has used. A `recalled` result
+    /// need not be wrong. Absent if false.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub wrong: bool,
     /// Why the attempt ended, for people to read. Null while it is running, and if it was accepted.
     #[schema(example = "exited with code 3")]
     pub detail: Option<String>,

@@ -27,6 +27,7 @@ pub mod blob;
 pub mod change;
 pub mod checkpoint;
 pub mod cluster;
+pub mod cluster_summary;
 pub mod code;
 pub mod compatibility;
 pub mod convergence;

@@ -11,7 +11,7 @@ use forge_projections::World;
 use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentRecord};
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
-use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
+use forge_projections::scheduler::{TimingProfile, TimingProfileKey, Worker};
 use std::collections::BTreeMap;
 
 /// Describes an agent as its provider sees it.
@@ -21,9 +21,6 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let worker = &world.scheduler.workers()[id];
     let chain = &world.aggregation.chains()[id];
     let cpus = agent.session.map_or(0, |session| session.cpus);
-    // A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
-    // and too coarsely to be shown.
-    let busy_cpus = worker.reserved.cpus.max(worker.leases).min(cpus);
     let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
         code: change.reason,
         text: Explainer(world).trust_level(id).unwrap_or_default(),
@@ -66,7 +63,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         rtt_ms: f64::from(worker.link.latency_us) / 1000.0,
         download_bytes_per_s: Some(worker.link.download_bytes_per_s).filter(|rate| *rate > 0),
         tunnelled: worker.link.is_tunnelled,
-        load_permille: (busy_cpus * 1000).div_ceil(cpus.max(1)) as u16,
+        load_permille: (busy_cpus(worker, cpus) * 1000).div_ceil(cpus.max(1)) as u16,
         reliability_permille: worker.reliability_permille,
         accepted: worker.accepted_count,
         failed: worker.failed_count,
@@ -82,6 +79,14 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
             .map(|(key, profile)| measured_rate(key, profile))
             .collect(),
     }
+}
+
+/// Returns how many of an agent's `cpus` have been assigned a shard.
+///
+/// A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
+/// and too coarsely to be shown.
+pub(super) fn busy_cpus(worker: &Worker, cpus: u32) -> u32 {
+    worker.reserved.cpus.max(worker.leases).min(cpus)
 }
 
 /// Describes an agent with its reviews and the jobs that have set it aside, which may belong to any project.

@@ -2,6 +2,7 @@
 
 mod agent;
 mod cluster;
+mod cluster_summary;
 mod explanation;
 mod job;
 mod live;
@@ -16,6 +17,7 @@ pub use agent::{
     agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, outvoted_in, provider,
 };
 pub use cluster::{outages, payout, retention, verification_settings};
+pub use cluster_summary::cluster_summary;
 pub use explanation::explanation;
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};
 pub use live::live_usage;

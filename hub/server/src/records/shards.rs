@@ -114,7 +114,10 @@ async fn query<T: Send + 'static>(
     on_thread(move || {
         let job = snapshot.get();
         let running = job.running_shards();
-        answer(&|number| describe(job, number, &running, logged.of(number), logged.is_complete, sees_spot_checks))
+        let trust = job.world.verification.trust();
+        answer(&|number| {
+            describe(job, number, &running, logged.of(number, trust), logged.is_complete, sees_spot_checks)
+        })
     })
     .await
 }

@@ -5,7 +5,8 @@
 use crate::handle::Hub;
 use crate::telemetry::log_lines;
 use crate::telemetry::metrics::Metrics;
-use forge_event::{Class, Event, JobId, ProjectId, Timestamp};
+use forge_api::activity::CheckOutcomes;
+use forge_event::{Class, Event, JobId, ProjectId, ResultRejection, Timestamp, TrustReason};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::broadcast::error::RecvError;
@@ -19,11 +20,14 @@ pub struct Counts {
     pub shards: u64,
     pub jobs_succeeded: u64,
     pub jobs_failed: u64,
+    /// Counted only for the whole cluster, and so always zero for a project.
+    pub checks: CheckOutcomes,
 }
 
 struct Minute {
     start: Timestamp,
     projects: BTreeMap<ProjectId, Counts>,
+    checks: CheckOutcomes,
 }
 
 /// Per-minute activity for the last hour, oldest first.
@@ -37,6 +41,9 @@ impl Activity {
         let minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sum = |minute: &Minute| {
             let mut total = Counts::default();
+            if project.is_none() {
+                total.checks = minute.checks;
+            }
             for (id, counts) in &minute.projects {
                 if project.is_none_or(|project| project == *id) {
                     total.shards += counts.shards;
@@ -56,18 +63,20 @@ impl Activity {
         let oldest_minute = current_minute.saturating_sub((MINUTES as u64 - 1) * MINUTE_MS);
         let first_missing = minutes.back().map_or(current_minute, |last| last.start.0 + MINUTE_MS).max(oldest_minute);
         for start in (first_missing..=current_minute).step_by(MINUTE_MS as usize) {
-            minutes.push_back(Minute { start: Timestamp(start), projects: BTreeMap::new() });
+            let checks = CheckOutcomes::default();
+            minutes.push_back(Minute { start: Timestamp(start), projects: BTreeMap::new(), checks });
         }
         while minutes.len() > MINUTES {
             minutes.pop_front();
         }
     }
 
-    /// Adds each project's counts to the current minute.
-    fn add(&self, now: Timestamp, counted: &[(ProjectId, Counts)]) {
+    /// Adds each project's counts, and the cluster's checks, to the current minute.
+    fn add(&self, now: Timestamp, counted: &[(ProjectId, Counts)], checks: CheckOutcomes) {
         self.advance(now);
         let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(minute) = minutes.back_mut() else { return };
+        minute.checks += checks;
         for (project, new) in counted {
             let counts = minute.projects.entry(*project).or_default();
             counts.shards += new.shards;
@@ -89,6 +98,34 @@ fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
         Event::JobFailed(e) => Some((e.job, Counts { jobs_failed: 1, ..none })),
         _ => None,
     }
+}
+
+/// Counts the checks whose outcome is among some events.
+fn check_outcomes<'e>(events: impl Iterator<Item = &'e Event>) -> CheckOutcomes {
+    let mut outcomes = CheckOutcomes::default();
+    for event in events {
+        match event {
+            Event::ShardVerified(e) => outcomes.confirmed += e.shards.count(),
+            Event::SpotCheckAbandoned(e) => outcomes.undecided += e.shards.count(),
+            Event::AgentProvenWrong(_) => outcomes.wrong += 1,
+            // The agent has lost a dispute, but without the proof that its removal would take.
+            Event::AgentQuarantined(e) if matches!(e.reason, TrustReason::Outvoted | TrustReason::Refuted) => {
+                outcomes.wrong += 1;
+            }
+            Event::ResultRejected(e) if e.code == ResultRejection::BadResult => outcomes.wrong += e.shards.count(),
+            Event::TaskSettled(e) => {
+                outcomes.wrong += e.outvoted.len() as u64;
+                if e.is_confirmed {
+                    outcomes.confirmed += 1;
+                } else if e.agreeing.is_empty() {
+                    // With an agreeing agent, this is only an ordinary failure that has become final.
+                    outcomes.undecided += 1;
+                }
+            }
+            _ => {}
+        }
+    }
+    outcomes
 }
 
 /// Reports every event that this node applies from now on.
@@ -131,8 +168,9 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
         if should_log {
             log_lines::write(&batch, &ended, &mut logged_term);
         }
-        if !counted.is_empty() {
-            activity.add(hub.clock().now(), &counted);
+        let checks = check_outcomes(batch.batch.events().map(|(_, event)| event));
+        if !counted.is_empty() || checks != CheckOutcomes::default() {
+            activity.add(hub.clock().now(), &counted, checks);
         }
     }
 }
@@ -146,8 +184,11 @@ mod tests {
         let activity = Activity::default();
         let at = |minute: u64| Timestamp(minute * MINUTE_MS + 5);
         let shards = |shards| Counts { shards, ..Counts::default() };
-        activity.add(at(100), &[(ProjectId(1), shards(3)), (ProjectId(2), shards(4))]);
-        activity.add(at(102), &[(ProjectId(1), shards(5))]);
+        let checks = CheckOutcomes { confirmed: 2, wrong: 1, undecided: 0 };
+        activity.add(at(100), &[(ProjectId(1), shards(3)), (ProjectId(2), shards(4))], checks);
+        activity.add(at(102), &[(ProjectId(1), shards(5))], CheckOutcomes::default());
+        assert_eq!(activity.of(None, at(102))[0].1.checks, checks);
+        assert_eq!(activity.of(Some(ProjectId(1)), at(102))[0].1.checks, CheckOutcomes::default());
         let seen =
             |project, now| activity.of(project, now).into_iter().map(|(_, counts)| counts.shards).collect::<Vec<_>>();
         assert_eq!(seen(None, at(102)), [7, 0, 5]);

@@ -211,6 +211,7 @@ mod tests {
             finished_at: Some("2026-12-20T12:00:06Z".into()),
             outcome: Some(outcome),
             failed: outcome == AttemptOutcome::Failed,
+            wrong: false,
             detail: None,
             code: None,
             has_logs: false,

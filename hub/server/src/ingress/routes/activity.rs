@@ -5,7 +5,7 @@ use crate::ingress::response::ApiResult;
 use forge_api::activity::{Activity, Minute};
 use forge_event::Permission;
 
-/// Returns per-minute counts of completed shards and jobs for the last hour.
+/// Returns per-minute counts of completed shards and jobs for the last hour and, for the whole cluster, of checks.
 #[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`")),
     responses((status = 200, body = Activity)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
@@ -21,6 +21,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         shards: counts.shards,
         jobs_succeeded: counts.jobs_succeeded,
         jobs_failed: counts.jobs_failed,
+        checks: all.then_some(counts.checks),
     });
     let data: Vec<Minute> = data.collect();
     request.respond(|world| Ok(Activity { data: data.clone(), as_of_index: world.head.events })).await

@@ -14,6 +14,7 @@ use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
 use forge_api::cluster::{MemberFiles, TWO_NODES_WARNING, Upgrade, UpgradeState};
+use forge_api::cluster_summary::ClusterSummary;
 use forge_api::readable::counted;
 use forge_api::requests::{self, InviteRequest, TransferRequest, UpgradeRequest};
 use forge_api::{Code, Problem};
@@ -47,6 +48,16 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     };
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, peers.refresh()).await;
     view.fixed().respond(|world| Ok(cluster(&request, world, leader_view.as_deref().unwrap_or_default())))
+}
+
+/// Returns totals over all projects: the fleet by region and provider, unfinished work, credits and recent incidents.
+#[utoipa::path(get, path = "/v1/cluster/summary", operation_id = "summarizeCluster", tag = "cluster",
+    responses((status = 200, body = ClusterSummary)), security(("key" = ["observe-cluster"])))]
+pub async fn summary(request: ApiRequest) -> ApiResult {
+    // The view is pinned so that the pass over a large fleet does not keep events from being applied.
+    let view = request.view().await?.fixed();
+    let now = view.now();
+    view.respond(|world| Ok(bodies::cluster_summary(world, now)))
 }
 
 /// Describes the cluster as this node sees it. `seen` is the leader's view of the members, if it is available.

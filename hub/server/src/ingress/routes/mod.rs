@@ -156,6 +156,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(prices::show, prices::change))
         .routes(routes!(statements::statement))
         .routes(routes!(cluster::show))
+        .routes(routes!(cluster::summary))
         .routes(routes!(cluster::invite))
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::transfer))

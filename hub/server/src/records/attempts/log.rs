@@ -7,10 +7,11 @@ use crate::requester::Requester;
 use forge_api::Problem;
 use forge_api::attempt::Attempt;
 use forge_event::{
-    AttemptNumber, Event, EventIndex, JobId, RequeueReason, ResultRejection, RevokeReason, Run, Runs, ShardAssigned,
-    ShardId, ShardIndex, ShardRequeued, Timestamp,
+    AttemptNumber, Event, EventIndex, JobId, RequeueReason, ResultReceived, ResultRejection, RevokeReason, Run, Runs,
+    ShardAssigned, ShardId, ShardIndex, ShardRequeued, Timestamp,
 };
 use forge_projections::jobs::AttemptStart;
+use forge_projections::verification::Trust;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 
@@ -93,9 +94,22 @@ pub struct AttemptHistory {
 
 impl AttemptHistory {
     /// Returns a shard's attempts, oldest first.
-    pub fn of(&self, shard: ShardIndex) -> Vec<Attempt> {
-        let leases = self.leases.range((shard, 0)..=(shard, AttemptNumber::MAX));
-        leases.filter_map(|(_, lease)| lease.attempt(ShardId { job: self.job, shard })).collect()
+    ///
+    /// A spot check proves only one of a dishonest agent's results wrong, and the hub then recalls the others unseen,
+    /// along with the honest results that were aggregated with them. Which of those were really wrong shows once
+    /// they have been computed again, so an attempt counts as refuted if its agent has been caught since, and its result
+    /// differs from the one that stands.
+    pub fn of(&self, shard: ShardIndex, trust: &Trust) -> Vec<Attempt> {
+        let leases = || self.leases.range((shard, 0)..=(shard, AttemptNumber::MAX)).map(|(_, lease)| lease);
+        let accepted = leases().filter(|lease| lease.role().is_work() && lease.reason.is_none());
+        let standing_result = accepted.filter_map(|lease| lease.result).next_back();
+        let attempts = leases().filter_map(|lease| {
+            let differs = lease.result.zip(standing_result).is_some_and(|(own, standing)| own != standing);
+            let was_caught_since = trust.last_verdict(lease.agent) > lease.start.map(|start| start.index);
+            let lease = Lease { is_refuted: differs && was_caught_since, ..lease.clone() };
+            lease.attempt(ShardId { job: self.job, shard })
+        });
+        attempts.collect()
     }
 
     /// Applies the next event of the log. Events of other jobs are ignored.
@@ -108,6 +122,7 @@ impl AttemptHistory {
             // The shards of the first stage wait for agents only once the job has been admitted.
             Event::JobAdmitted(_) => self.stages.iter_mut().for_each(|(_, queued_at)| *queued_at = at),
             Event::ShardAssigned(e) => self.assign(index, at, e),
+            Event::ResultReceived(e) => self.receive(e),
             Event::ResultAccepted(e) => self.update(&e.shards, e.attempt, |lease| lease.ended_at = Some(at)),
             Event::ResultRejected(e) if e.code == ResultRejection::BadResult => {
                 self.end(&e.shards, e.attempt, at, RequeueReason::Rejected);
@@ -134,6 +149,18 @@ impl AttemptHistory {
             let start = Some(AttemptStart { index, at, role: e.role });
             let lease = Lease { number: e.attempt, agent: e.agent, start, queued_at, ..Lease::default() };
             self.leases.insert((shard, e.attempt), lease);
+        }
+    }
+
+    /// Records the digest of each result. If an agent sends a result twice, the first one counts.
+    fn receive(&mut self, e: &ResultReceived) {
+        let digests = e.results.iter().flat_map(|run| std::iter::repeat_n(run.digest, run.count as usize));
+        for (shard, digest) in e.shards.iter().zip(digests) {
+            if let Some(lease) = self.leases.get_mut(&(shard, e.attempt))
+                && lease.agent == e.agent
+            {
+                lease.result.get_or_insert(digest);
+            }
         }
     }
 

@@ -8,11 +8,13 @@ pub mod tasks;
 
 use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::task::one_line;
-use forge_event::{AgentId, AttemptNumber, Blame, Ending, FailureCode, RequeueReason, Role, ShardId, Timestamp};
+use forge_event::{
+    AgentId, AttemptNumber, Blame, Digest, Ending, FailureCode, RequeueReason, Role, ShardId, Timestamp,
+};
 use forge_projections::jobs::AttemptStart;
 
 /// What is known about one lease.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Lease {
     /// The attempt number that users see.
     number: AttemptNumber,
@@ -28,6 +30,10 @@ struct Lease {
     /// How a task's program failed, according to its result.
     failure: Option<String>,
     has_logs: bool,
+    /// The digest of a built-in shard's result, once it has been received.
+    result: Option<Digest>,
+    /// Whether other agents have shown the result to be wrong.
+    is_refuted: bool,
 }
 
 impl Lease {
@@ -53,6 +59,7 @@ impl Lease {
             finished_at: self.ended_at.map(|at| at.to_string()),
             outcome: if self.ended_at.is_some() { Some(outcome) } else { None },
             failed: self.reason.is_some_and(|reason| reason.is_failure() || reason.ending().blame == Blame::Program),
+            wrong: self.is_refuted || self.reason == Some(RequeueReason::Rejected),
             detail: self.reason.map(|reason| self.detail(reason.ending())),
             code: self.code.map(|code| code.to_string()),
             log: self.log.clone(),

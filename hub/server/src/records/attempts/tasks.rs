@@ -64,6 +64,7 @@ impl<'a> TaskAttempts<'a> {
             let mut lease = from_ended(&ended);
             if ended.reason == RequeueReason::Compared && self.job.record.has_outvoted(ended.agent) {
                 lease.reason = Some(RequeueReason::Recalled);
+                lease.is_refuted = self.was_outvoted_about(task, ended.agent);
             }
             leases.insert(ended.lease.attempt, lease);
         }
@@ -89,6 +90,14 @@ impl<'a> TaskAttempts<'a> {
             leases.insert(grant.attempt, lease);
         }
         Ok(leases)
+    }
+
+    /// Returns whether an agent's result for this very task has lost against machines with the same class of CPU.
+    fn was_outvoted_about(&self, task: ShardIndex, agent: AgentId) -> bool {
+        let Some(verification) = self.job.record.task_verification() else { return false };
+        let disputes = verification.disputes.iter().filter(|dispute| dispute.task == task);
+        let mut results = disputes.flat_map(|dispute| &dispute.results);
+        results.any(|result| result.agent == agent && result.is_outvoted && !result.is_blameless)
     }
 }
 
