@@ -21,7 +21,9 @@ pub fn status(name: &str) -> Markup {
         "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {
             "error"
         }
-        "task_failed" | "out_of_memory" | "crashed" | "disk_full" | "shortage" | "preempted_too_often" => "error",
+        "wrong" | "task_failed" | "out_of_memory" | "crashed" | "disk_full" | "shortage" | "preempted_too_often" => {
+            "error"
+        }
         "cancelled" | "closed" | "raced" | "revoked" | "offline" | "stopped" => "inactive",
         _ => "",
     };

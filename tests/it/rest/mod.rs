@@ -25,6 +25,7 @@ mod ledger;
 mod limits;
 mod lists;
 mod monitoring;
+mod overview;
 mod permissions;
 mod point_in_time;
 mod pools;

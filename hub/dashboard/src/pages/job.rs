@@ -2,7 +2,7 @@
 
 use super::command::{self, Command};
 use super::result::ResultView;
-use super::{convergence, dependencies, events, explanation, failure, group, timeline};
+use super::{convergence, dependencies, events, explanation, failure, group, timeline, wrong_results};
 use crate::api::with_query;
 use crate::components::{
     MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
@@ -52,7 +52,9 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     };
     let events = recent_events(&session, &job).await?;
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
-    let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
+    let shards = timeout(HISTORY_TIMEOUT, timeline::load(&session, &job)).await.unwrap_or(Ok(Vec::new()))?;
+    let timeline = timeline::section(&session, &job, &shards);
+    let wrong_results = wrong_results::notice(&session, &job, &shards).await?;
     let dependencies = dependencies::section(&session, &job).await?;
     let inputs = super::files::inputs(&session, &job).await;
     let command = Command::load(&session, &job).await;
@@ -82,6 +84,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         // Dependencies come first while they may explain why nothing has run. Otherwise they go further down.
         @if !is_final || job.progress.total == 0 { (dependencies) }
         @if let Some(recall) = &job.recall { (recall_notice(recall)) }
+        (wrong_results)
         (result.header)
         @if is_stalled { (scheduling) }
         (tasks)
@@ -321,7 +324,7 @@ fn verification(job: &Job) -> Markup {
     let rows = Properties::new()
         .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
-        .add_if(wrong_results > 0, "Wrong results caught", grouped(wrong_results))
+        .add_if(wrong_results > 0, "Failed checks", grouped(wrong_results))
         .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available")
         .add_if(skipped_checks > 0, "Skipped checks", grouped(skipped_checks))
         .add_if_some("Error rate (95% bound)", result.and_then(|result| error_bound(&result.error_bound)))

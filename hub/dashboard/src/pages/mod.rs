@@ -28,3 +28,4 @@ pub mod shard;
 pub mod shard_list;
 pub mod timeline;
 pub mod usage;
+mod wrong_results;

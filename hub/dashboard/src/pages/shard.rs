@@ -80,7 +80,7 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
             th scope="row" { (attempt.n) @if attempt.is_spot_check() { small { "spot check" } } }
             td { (id_link(session, &attempt.agent)) }
             td {
-                (status(attempt.status()))
+                (status(outcome_of(attempt)))
                 @if let Some(detail) = &attempt.detail { small { (sentence(detail)) } }
                 @if attempt.has_logs { small { (log_link("stdout")) " " (log_link("stderr")) } }
             }
@@ -89,6 +89,11 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
             td class="num" { (format_ms(attempt.run_ms)) }
         }
     }
+}
+
+/// Returns the word for how an attempt ended. That its result was wrong matters more than how it was discarded.
+pub fn outcome_of(attempt: &Attempt) -> &'static str {
+    if attempt.wrong { "wrong" } else { attempt.status() }
 }
 
 pub fn format_ms(ms: Option<u64>) -> String {

@@ -1,0 +1,74 @@
+//! The notice at the top of a job's page when verification has caught a wrong result.
+
+use crate::components::{id_link, link, unit_of};
+use crate::session::Session;
+use forge_api::Problem;
+use forge_api::agent::{Agent, TrustLevel};
+use forge_api::job::{Job, JobState};
+use forge_api::readable::counted;
+use forge_api::shard::Shard;
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+
+/// Maximum number of agents that are named.
+const AGENTS_MAX: usize = 3;
+
+/// Renders the notice, or nothing if no wrong result was caught.
+///
+/// `shards` are those of the timeline. For a large job they may lack the wrong attempts, and no agent is named then.
+pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Markup, Problem> {
+    // The API reveals this number only once the job has ended.
+    if job.wrong_results.unwrap_or(0) == 0 {
+        return Ok(html! {});
+    }
+    let mut wrong_shards: BTreeMap<&str, Vec<&Shard>> = BTreeMap::new();
+    for shard in shards {
+        for attempt in shard.attempts.iter().filter(|attempt| attempt.wrong) {
+            wrong_shards.entry(&attempt.agent).or_default().push(shard);
+        }
+    }
+    let mut culprits = Vec::new();
+    for (agent, shards) in wrong_shards.iter().take(AGENTS_MAX) {
+        culprits.push(culprit(session, job, agent, shards).await?);
+    }
+    Ok(html! {
+        section #wrong-results class="failure" {
+            h2 { "Wrong result caught" }
+            @for culprit in &culprits { (culprit) }
+            @if wrong_shards.len() > AGENTS_MAX {
+                p { "The timeline shows " (counted((wrong_shards.len() - AGENTS_MAX) as u64, "more agent")) "." }
+            }
+            p {
+                @if job.state == JobState::Succeeded {
+                    "The hub discarded what it found to be wrong, and the job’s result does not include it."
+                } @else {
+                    "The hub discarded what it found to be wrong."
+                }
+            }
+        }
+    })
+}
+
+/// Says what one agent got wrong and, if the viewer may see the agent, what has become of it.
+async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> Result<Markup, Problem> {
+    let agent: Option<Agent> = session.api.get_if_allowed(format!("/v1/agents/{id}")).await?;
+    let example = shards.last().map_or("", |shard| shard.id.as_str());
+    let example_url = format!("/jobs/{}", example.replace('.', "/shards/"));
+    Ok(html! {
+        p {
+            "Agent " (id_link(session, id))
+            @if let Some(agent) = &agent { " (" (agent.host) ", of " (agent.provider_name) ")" }
+            @if shards.len() == 1 {
+                " returned a wrong result for " (unit_of(job)) " "
+            } @else {
+                " returned wrong results for " (counted(shards.len() as u64, unit_of(job))) ", such as "
+            }
+            (link(&example_url, example)) "."
+            @match agent.map(|agent| agent.trust_level) {
+                Some(TrustLevel::Removed) => " It has been removed.",
+                Some(TrustLevel::Quarantined) => " It is in quarantine.",
+                _ => {}
+            }
+        }
+    })
+}
