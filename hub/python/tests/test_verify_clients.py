@@ -90,8 +90,17 @@ def test_single_run_withholds_disputed_stdout(team: Cluster) -> None:
         assert "seed all random numbers" in shown
 
 
+def test_refusal_of_critical_names_the_mode_that_one_provider_can_serve(team: Cluster) -> None:
+    refused = team.run(["forge", "run", "--verify", "critical", "--each", "n=1..3", "--", "echo", "{n}"])
+    assert refused.returncode != 0
+    (mode,) = re.findall(r"`(redundant:\d+)`", refused.stderr)
+    team.forge(f"run --verify {mode} --each n=1..3 -- echo {{n}}")
+    assert "3 of 3 tasks confirmed by another machine" in team.forge("job show last")
+
+
 def test_demo_catches_the_dishonest_agent_but_blames_nobody_for_a_random_program() -> None:
     with Cluster() as user:
-        assert re.search(r"OK demo kind=command tasks=8 .* caught=1$", user.forge("demo -- echo {task}"))
+        figures = user.json("demo -- echo {task}")
+        assert (figures["ok"], figures["tasks"], figures["caught"]) == (True, 8, True)
         failed = user.forge(f"demo --data {user.folder}/demo -- od -N16 /dev/urandom", code=9)
         assert re.search("FAIL demo job: .* is not reproducible", failed), failed

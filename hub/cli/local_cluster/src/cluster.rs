@@ -19,6 +19,7 @@ use std::time::Duration;
 
 /// Maximum replication lag, in Raft entries, at which a member counts as caught up.
 const LAG_MAX: u64 = 200;
+const DEFAULT_PROVIDER: &str = "local";
 
 /// A cluster of nodes and agents on free loopback ports. Dropping it kills their processes.
 ///
@@ -86,6 +87,16 @@ pub struct AgentOptions {
     pub is_dishonest: bool,
     /// Whether the agent runs the default project's commands, with the network and even if it cannot confine them.
     pub runs_commands: bool,
+    /// How the agent appears to the hub. By default it is `machineN`, of a provider called `local`, in no region.
+    pub identity: Option<AgentIdentity>,
+}
+
+/// The names under which an agent appears.
+#[derive(Clone, Copy, Debug)]
+pub struct AgentIdentity {
+    pub host: &'static str,
+    pub region: &'static str,
+    pub provider: &'static str,
 }
 
 /// The line that a node prints once it is ready.
@@ -191,6 +202,16 @@ impl LocalCluster {
         self.take_node(node)?.kill().await
     }
 
+    /// Kills all agents and nodes. Unlike dropping the cluster, it waits until they are gone, so that their directories
+    /// can be deleted.
+    pub async fn stop(self) {
+        let nodes = self.nodes.into_values().filter_map(|node| node.process);
+        for process in self.agents.into_values().chain(nodes) {
+            // This fails only if the process has already exited.
+            let _ = process.kill().await;
+        }
+    }
+
     /// Takes ownership of a node's process.
     ///
     /// # Errors
@@ -286,7 +307,11 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the hub rejects the request.
     pub async fn create_provider(&self) -> Result<String> {
-        Ok(self.client()?.post::<Provider>("/v1/providers", &ProviderRequest { name: "local".into() }).await?.id)
+        self.create_provider_named(DEFAULT_PROVIDER).await
+    }
+
+    async fn create_provider_named(&self, name: &str) -> Result<String> {
+        Ok(self.client()?.post::<Provider>("/v1/providers", &ProviderRequest { name: name.into() }).await?.id)
     }
 
     /// Creates a one-time enrolment token for an agent.
@@ -329,7 +354,8 @@ impl LocalCluster {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
-            started.push(self.start_agent(AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands }).await?);
+            let options = AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands, identity: None };
+            started.push(self.start_agent(options).await?);
         }
         Ok(started)
     }
@@ -339,15 +365,20 @@ impl LocalCluster {
     /// # Errors
     /// Fails if the agent does not connect.
     pub async fn start_agent(&mut self, options: AgentOptions) -> Result<String> {
-        let provider = self.create_provider().await?;
+        let provider_name = options.identity.map_or(DEFAULT_PROVIDER, |identity| identity.provider);
+        let provider = self.create_provider_named(provider_name).await?;
         let token = self.agent_token(&provider, options.is_anchor).await?;
         let directory = self.new_directory("agent");
         let agent = forge_agent::Fleet::default().enrol(&token, &directory).await?.agent.to_string();
         let cpus = options.cpus.to_string();
         let project = if options.runs_commands { Some(self.default_project().await?) } else { None };
         // Agents are shown by their host names, which would all be the same.
-        let hostname = format!("machine{}", self.agents.len() + 1);
-        let mut arguments = vec!["agent", "run", "--cpus", &cpus, "--hostname", &hostname];
+        let numbered_host = format!("machine{}", self.agents.len() + 1);
+        let mut arguments = vec!["agent", "run", "--cpus", &cpus];
+        match options.identity {
+            Some(AgentIdentity { host, region, .. }) => arguments.extend(["--hostname", host, "--region", region]),
+            None => arguments.extend(["--hostname", &numbered_host]),
+        }
         if let Some(project) = &project {
             self.client()?.allow_provider(project, &provider).await?;
             arguments.extend(["--allow-project", project, "--allow-network", "--sandbox=auto"]);

@@ -5,7 +5,7 @@
 mod cluster;
 mod process;
 
-pub use cluster::{AgentOptions, LocalCluster, LocalNode};
+pub use cluster::{AgentIdentity, AgentOptions, LocalCluster, LocalNode};
 pub use process::{Executable, Process};
 
 use anyhow::{Result, bail};

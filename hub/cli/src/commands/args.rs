@@ -18,7 +18,7 @@ pub struct Cli {
 pub enum TopLevel {
     /// Start a local hub with agents, for development
     Dev(crate::local::dev::DevOptions),
-    /// Run a job on three nodes, kill the leader midway, and verify the result
+    /// Watch a job survive a killed leader and a dishonest agent, and then audit it
     Demo(crate::local::demo::DemoOptions),
     /// Start, initialize or recover a hub node on this machine
     #[command(subcommand)]

@@ -213,8 +213,8 @@ async fn is_taken(contexts: &Contexts, name: &str) -> bool {
     client.send(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
 }
 
-pub fn run_demo(options: &demo::DemoOptions) -> CommandResult {
-    Ok(block(demo::run(options))??)
+pub fn run_demo(global: &Global, options: &demo::DemoOptions) -> CommandResult {
+    Ok(block(demo::run(options, global.format))??)
 }
 
 const INITIALIZED: &[Column<hub::Initialized>] =

@@ -58,7 +58,7 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Context(verb) => context::run(&global, verb),
         TopLevel::Join { invitation } => local::block(invite::join(global, &invitation))?,
         TopLevel::Dev(args) => local::run_dev(&global, args),
-        TopLevel::Demo(options) => local::run_demo(&options),
+        TopLevel::Demo(options) => local::run_demo(&global, &options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
         TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event }) => {
             let receipt = receipt.map(|file| receipt::open(&global, &file)).transpose()?;

@@ -2,6 +2,7 @@
 
 mod address;
 pub mod agent;
+pub mod dashboard;
 pub mod demo;
 pub mod dev;
 mod export_file;

@@ -1,13 +1,17 @@
-//! `forge demo`: an end-to-end self-test that prices an option on a local cluster.
+//! `forge demo`: shows what the hub does on a local cluster, and checks each thing that it says.
 //!
-//! Starts three hub nodes and four agents, one of them dishonest, and kills the leader while the job is running. The
-//! hub must detect and remove the dishonest agent. The demo then reruns the job on a fresh single-node cluster,
-//! compares the two results bit for bit, replays the log offline, and forges it to show that the audit notices.
-//! With a command, it runs the user's own [`program`] instead.
+//! The [`story`] prices an option while the leader is killed and an agent lies, and then audits the log. With a
+//! command, the demo runs the user's own [`program`] instead. With `--keep`, the story's cluster is [`kept`] running.
 
 mod checks;
+mod forgeries;
+mod kept;
+mod narrator;
+mod option;
 mod program;
 mod run;
+mod samples;
+mod story;
 
 pub use run::run;
 
@@ -19,7 +23,7 @@ use std::path::PathBuf;
 pub enum Fault {
     /// Flip one bit of the exported log
     Flip,
-    /// Alter one credit in the log and recompute all hashes
+    /// Double one payment in the log and recompute all hashes
     Credit,
     /// Corrupt the result before it is compared
     Result,
@@ -30,12 +34,16 @@ pub enum Fault {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   forge demo
-  forge demo --break credit
+  forge demo --keep             then look at its cluster in the dashboard
+  forge demo --break credit     then see the audit fail
   forge demo --each rate=1..8 --input sim.py -- python3 sim.py {rate}")]
 pub struct DemoOptions {
     /// Directory for logs and exports (default: a temporary directory)
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
+    /// Keep the cluster running until Ctrl-C, with a job of each built-in kind, and print a link to its dashboard
+    #[arg(long, conflicts_with_all = ["fault", "command"])]
+    pub keep: bool,
     /// Number of simulated price paths
     #[arg(long, default_value_t = 400_000_000)]
     pub samples: u64,

@@ -1,14 +1,16 @@
 //! The demo of a user's own program, which is verified on a fleet with a dishonest agent.
 
 use super::DemoOptions;
-use super::checks::expect;
-use super::run::{CREDITS, print_progress, succeeded};
+use super::checks::{CREDITS, expect, succeeded};
+use super::narrator::Narrator;
+use crate::terminal::output::Format;
 use anyhow::{Context, Result};
 use forge_api::agent::Agent;
 use forge_api::job::Job;
 use forge_api::page::Page;
 use forge_hub::node::data_dir::CA_FILE;
 use forge_local_cluster::{AgentOptions, Executable, LocalCluster};
+use serde::Serialize;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::process::Command;
@@ -16,35 +18,52 @@ use tokio::process::Command;
 /// Two honest agents are the fewest that can outvote a third.
 const HONEST_AGENT_COUNT: usize = 2;
 
-/// Runs the program with and without a dishonest agent, and returns the `OK demo` line.
+/// What `-o json` reports.
+#[derive(Serialize)]
+pub struct Figures {
+    kind: &'static str,
+    tasks: u64,
+    digest: String,
+    /// Whether the dishonest agent was outvoted. It is not if the job was too small for it to get a task.
+    caught: bool,
+}
+
+/// Runs the program with and without a dishonest agent, and compares the results.
 ///
 /// # Errors
 /// Returns [`Failed`](super::checks::Failed) if the job fails, a lie goes unnoticed, or the two results differ.
-pub async fn run_steps(options: &DemoOptions, directory: &Path) -> Result<String> {
-    print_progress("starting a hub and 3 agents as separate processes …");
+pub async fn run(options: &DemoOptions, directory: &Path, narrator: &mut Narrator, format: Format) -> Result<Figures> {
+    narrator.step("A cluster starts");
     let mut cluster = start(&directory.join("cluster")).await?;
-    let dishonest = cluster
-        .start_agent(AgentOptions { cpus: 1, is_anchor: false, is_dishonest: true, runs_commands: true })
-        .await?;
-    print_progress(&format!("agent {dishonest} secretly returns wrong results; running with `--verify critical`"));
-    let job = run_job(&cluster, options, "critical", Stdio::inherit()).await?;
+    let agent = AgentOptions { cpus: 1, is_anchor: false, is_dishonest: true, runs_commands: true, identity: None };
+    let dishonest = cluster.start_agent(agent).await?;
+    narrator.say(&format!("It has one hub node and three agents. Agent {dishonest} secretly returns wrong results."));
 
+    narrator.step("Your program runs with `--verify critical`, so two providers compute each task");
+    let table = if format.is_json() { Stdio::null() } else { Stdio::inherit() };
+    let job = run_job(&cluster, options, "critical", table).await?;
     let mut outvoted = job.verification.iter().flat_map(|verification| &verification.outvoted);
-    let is_caught = outvoted.any(|machine| machine.agent == dishonest);
-    if !is_caught {
+    let caught = outvoted.any(|machine| machine.agent == dishonest);
+    if caught {
+        narrator.say(&format!("The other agents outvoted {dishonest}, and none of its results was used."));
+    } else {
         let agent: Agent = cluster.client()?.get(&format!("/v1/agents/{dishonest}")).await?;
-        expect(agent.accepted == 0, "dishonest agent", "an accepted result", "a lost dispute")?;
-        print_progress(&format!("the job was too small for {dishonest} to receive any tasks"));
+        let detail = format!("{dishonest} has returned a wrong result, and was not outvoted");
+        expect(agent.accepted == 0, "dishonest agent", detail)?;
+        narrator.say(&format!("The job was too small for {dishonest} to receive a task."));
     }
-    drop(cluster);
+    cluster.stop().await;
 
-    print_progress("rerunning the job on a fresh cluster of honest agents");
+    narrator.step("A second cluster, which has only honest agents, runs it again");
     let cluster = start(&directory.join("reference")).await?;
     let reference = run_job(&cluster, options, "none", Stdio::null()).await?;
+    cluster.stop().await;
     let digest = digest_of(&job)?;
     let reference_digest = digest_of(&reference)?;
-    expect(digest == reference_digest, "same-bits", digest, reference_digest)?;
-    Ok(format!("OK demo kind=command tasks={} digest={digest} caught={}", job.progress.total, u8::from(is_caught)))
+    let detail = format!("the result has the digest {digest}, but the second cluster's has {reference_digest}");
+    expect(digest == reference_digest, "same-bits", detail)?;
+    narrator.say(&format!("Both results have the digest {digest}."));
+    Ok(Figures { kind: "command", tasks: job.progress.total, digest: digest.into(), caught })
 }
 
 /// Starts one node, and honest agents with one CPU each.
@@ -66,7 +85,7 @@ async fn run_job(cluster: &LocalCluster, options: &DemoOptions, verify: &str, st
         command.args(values.iter().map(|value| format!("--{flag}={value}")));
     }
     command.arg("--").args(&options.command);
-    command.stdin(Stdio::null()).stdout(stdout).status().await.context("starting `forge run`")?;
+    command.stdin(Stdio::null()).stdout(stdout).kill_on_drop(true).status().await.context("starting `forge run`")?;
 
     let client = cluster.client()?;
     let jobs: Page<Job> = client.get("/v1/jobs").await?;

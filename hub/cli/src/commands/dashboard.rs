@@ -1,17 +1,12 @@
 //! `forge dashboard`: serves the dashboard on loopback, and opens it in a browser.
 
-mod gateway;
-mod listener;
-
+use crate::local::dashboard::LocalDashboard;
 use crate::session::{Session, contexts, ids};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output;
-use anyhow::Context;
 use clap::Args;
 use forge_client::Request;
 use forge_event::AgentId;
-use gateway::Gateway;
-use listener::OwnConnections;
 use serde_json::json;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -53,13 +48,12 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     }
     // A wrong key or an unreachable hub is easier to understand here than in the browser.
     client.send(Request::get("/v1/projects?limit=1")).await?;
-    let listener =
-        OwnConnections::bind(options.port.unwrap_or(0)).await.context("cannot listen; choose another `--port`")?;
     // The gateway needs a client of its own, and the API key to add to the browser's requests.
     let (_, context) = contexts::resolve(&session.global)?;
     let client = Session::new(&context, session.global.clone())?.client;
-    let gateway = Gateway::new(client, &context.key.unwrap_or_default(), listener.address, page)?;
-    let url = gateway.link();
+    let key = context.key.unwrap_or_default();
+    let dashboard = LocalDashboard::bind(client, &key, options.port.unwrap_or(0), page).await?;
+    let url = dashboard.link();
     if format.is_json() {
         output::json(&json!({"url": url}));
     } else {
@@ -73,7 +67,7 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     }
     output::note(format, "The dashboard is at this link until you press Ctrl-C.");
     tokio::select! { biased;
-        served = axum::serve(listener, gateway.router()) => served.context("serving the dashboard")?,
+        served = dashboard.serve() => served?,
         _ = tokio::signal::ctrl_c() => {}
     }
     Ok(0)

@@ -2,7 +2,6 @@
 //! needs neither.
 
 use crate::local::private_host::{self, DOMAIN};
-use crate::terminal::fail::Failure;
 use anyhow::Context;
 use axum::Router;
 use axum::body::Body;
@@ -37,7 +36,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    pub fn new(client: Client, key: &str, address: SocketAddr, page: Option<String>) -> Result<Gateway, Failure> {
+    pub fn new(client: Client, key: &str, address: SocketAddr, page: Option<String>) -> anyhow::Result<Gateway> {
         let mut key = HeaderValue::from_str(key).context("the API key is malformed")?;
         key.set_sensitive(true);
         let secret = format!("{:032x}", rand::random::<u128>());
