@@ -12,7 +12,7 @@ install_system() {
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
     # This machine's certificates and host names let Cargo through a proxy.
     unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
-        --include=ca-certificates,gcc,git,libc6-dev,mount,procps,python3-venv \
+        --include=ca-certificates,curl,gcc,git,jq,libc6-dev,mount,procps,python3-venv \
         --customize-hook='copy-in /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs' \
         --customize-hook='copy-in /etc/hosts /etc' \
         "$VERSION_CODENAME" "$CLONE_ROOT" "deb $mirror $VERSION_CODENAME main"

@@ -18,6 +18,7 @@ A comment such as `<!-- test: exit 3 -->` on the line before a block changes thi
 | `given NAME…` | These functions of `manual/fixtures.sh` first create what the block takes for granted |
 | `exit N` | The last command exits with N |
 | `eventually` | The last command is repeated until it prints what it should |
+| `figures vary` | The output is that of one real run, so any number may differ |
 | `skip (REASON)` | The block cannot run here, so its commands are only parsed |
 """
 
@@ -43,7 +44,7 @@ FENCE = re.compile(
     r"^(?P<indent> *)```(?P<language>\w*)(?: title=\"(?P<file>[^\"]+)\")?\n(?P<text>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
-DIRECTIVE = re.compile(r"given( \w+)+|exit \d+|eventually|skip \(.+\)")
+DIRECTIVE = re.compile(r"given( \w+)+|exit \d+|eventually|figures vary|skip \(.+\)")
 SERVER = re.compile(r"(\w+=\S+ )*forge (dev|hub start|agent run)\b[^&]*")
 WARNING = re.compile(r'^(\[.*\] )?warning: |ForgeWarning: |"notice": ?"warning"')
 VOLATILE = {
@@ -129,10 +130,14 @@ def commands(transcript: str) -> list[tuple[str, str]]:
     return list(zip(parts[::2], parts[1::2], strict=True))
 
 
-def missing_line(shown: str, printed: str) -> str | None:
+def missing_line(shown: str, printed: str, figures_vary: bool = False) -> str | None:
     """Returns the first line of `shown` that `printed` does not have, in order."""
 
     def normalise(line: str) -> str:
+        if figures_vary:
+            line = re.sub(r"\d+([.,]\d+)*", "0", line)
+            # A count also decides between "Shard 4" and "2 shards", and between "1 result" and "2 results".
+            line = re.sub(r"\b0 (shard|result)s\b", r"0 \1", line.replace("Shard 0", "0 shard"))
         for name, pattern in VOLATILE.items():
             line = re.sub(pattern, name, line)
         return " ".join(line.split())
@@ -190,9 +195,11 @@ class Reader:
         elif block.runs:
             language = "python" if block.language == "python" else "sh"
             *steps, last = [(self.adapt(script), shown) for script, shown in block.steps()]
+            figures_vary = "figures" in block.directives
             for script, shown in steps:
-                self.check(language, script, shown)
-            self.check(language, *last, int(block.directives.get("exit", 0)), "eventually" in block.directives)
+                self.check(language, script, shown, figures_vary=figures_vary)
+            code = int(block.directives.get("exit", 0))
+            self.check(language, *last, code, "eventually" in block.directives, figures_vary)
 
     def adapt(self, script: str) -> str:
         """Returns a script with real IDs, hosts and paths in place of the page's, which does not block on a server."""
@@ -202,12 +209,20 @@ class Reader:
         adapted = re.sub(r"127\.0\.0(?=\.1\d\b)", self.network, adapted)
         return f"serve {adapted}" if SERVER.fullmatch(script) else adapted
 
-    def check(self, language: str, script: str, shown: str, expected: int = 0, repeats: bool = False) -> None:
+    def check(
+        self,
+        language: str,
+        script: str,
+        shown: str,
+        expected: int = 0,
+        repeats: bool = False,
+        figures_vary: bool = False,
+    ) -> None:
         """Runs a script, which has to print `shown` and exit with `expected`."""
         deadline = time.monotonic() + (DEADLINE_S if repeats else 0)
         while True:
             code, printed = self.run(language, script)
-            missing = missing_line(shown, printed)
+            missing = missing_line(shown, printed, figures_vary)
             if code == expected and missing is None:
                 warning = unshown_warning(shown, printed)
                 is_fixture = script.startswith("given ")

@@ -38,6 +38,7 @@ SLOW = {
 }
 # The programs that a page needs, other than those of any machine that can build `forge`.
 PROGRAMS = {
+    str(ROOT / "README.md"): ["curl", "jq"],
     "data.md": ["curl", "weed"],
     "files.md": ["make"],
     "jobs.md": ["curl"],
@@ -118,7 +119,7 @@ def test_python_recipes_work_on_a_cluster(page: Path, reader: Reader, two_machin
 
 
 def follow(page: Path, reader: Reader) -> None:
-    for program in PROGRAMS.get(page.name, ()):
+    for program in PROGRAMS.get(str(page)) or PROGRAMS.get(page.name, ()):
         if not shutil.which(program, path=reader.environment["PATH"]):
             pytest.skip(f"this machine lacks {program}")
     steps = blocks(page.read_text())
@@ -220,6 +221,7 @@ def test_index_lists_every_page() -> None:
     [
         "```console\n$ false\n$ true\n```",
         "```console\n$ echo 7.13\n7.14\n```",
+        "<!-- test: figures vary -->\n```console\n$ echo 7.13 failed\n7.14 passed\n```",
         "<!-- test: exit 3 -->\n```console\n$ true\n```",
         "```sh\nfalse\ntrue\n```",
         "```sh\nforge agent run --token nonsense\n```",

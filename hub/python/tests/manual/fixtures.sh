@@ -74,6 +74,15 @@ plain_dev_hub() {
     serve forge dev --listen 127.0.0.1:0
 }
 
+# `cargo run` has built the binary under test, and tells it who has started it.
+built_by_cargo() {
+    stand_in 'cargo run --' "CARGO=cargo $FORGE"
+}
+
+dev_url() {
+    stand_in http://127.0.0.1:7400 "$(grep -oE 'http://[0-9.:]+' "$server_log" | head -n 1)"
+}
+
 # A clone in which the demo has run. Nothing is installed, and compiling Rust fails.
 only_demo_build() {
     mkdir -p target/debug "$STATE/broken"
