@@ -1,6 +1,8 @@
 //! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
 
-use super::{deletion, jobs, results, tasks, verification};
+use super::base::blobs;
+use super::lifecycle::{jobs, results};
+use super::{builtin, deletion, tasks};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
@@ -39,7 +41,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::UserChanged(_)
         | Event::UserRemoved(_) => super::users::admit(world, fact, at),
         Event::BlobRecorded(e) => {
-            super::blobs::admit(world, e, adapters)?;
+            blobs::admit(world, e, adapters)?;
             world.tenants.admit(fact)
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
@@ -50,7 +52,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::AgentClaimed(e) => super::consent::admit_claim(world, by, e),
         Event::AgentCleared(e) => super::consent::admit_clearing(world, by, e),
-        Event::BlobsClaimed(e) => super::blobs::admit_claim(world, by, e),
+        Event::BlobsClaimed(e) => blobs::admit_claim(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
         Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),
         Event::ProjectDeleted(e) => deletion::admit_project(world, e, at),
@@ -95,7 +97,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::JobCancelRequested(e) => jobs::admit::unfinished_job(world, by, e.job, "cancel the job").map(drop),
         Event::EffectStarted(e) => jobs::admit::effect_started(world, e),
         Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
-        Event::JobInputsListed(e) => super::blobs::admit_listed(world, e),
+        Event::JobInputsListed(e) => blobs::admit_listed(world, e),
         Event::StagePlanned(e) => jobs::admit::planned(world, e),
         Event::JobReduced(e) => jobs::admit::reduced(world, e),
         Event::RetentionChanged(e) => {
@@ -122,7 +124,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::TasksResumed(e) => tasks::resumption::admit_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::admit_salvage(world, e),
 
-        Event::TrustLevelRequested(e) => verification::trust::admit_request(world, e),
+        Event::TrustLevelRequested(e) => builtin::trust::admit_request(world, e),
         Event::VerificationChanged(e) => {
             let is_sorted = !e.settings.is_empty() && e.settings.is_sorted_by(|a, b| a.0 < b.0);
             let are_in_range = e.settings.iter().all(|(setting, value)| setting.range().contains(value));
@@ -132,7 +134,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::CreditIssued(CreditIssued { project, .. }) | Event::CreditRevoked(CreditRevoked { project, .. }) => {
             world.tenants.require(*project).and_then(|_| world.ledger.admit(event, adapters))
         }
-        Event::ReviewSettled(e) => super::reviews::admit(world, e),
+        Event::ReviewSettled(e) => tasks::reviews::admit(world, e),
         Event::PayoutRequested(e) => {
             world.agents.require_provider(e.provider).and_then(|()| world.ledger.admit(event, adapters))
         }

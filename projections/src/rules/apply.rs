@@ -1,7 +1,10 @@
 //! Routes each event to the subsystems that it concerns.
 
-use super::verification::{recall, spot_checks, trust};
-use super::{agents, jobs, metering, payments, pools, results, scheduling, tasks};
+use super::base::{agents, blobs, payments};
+use super::builtin::{recall, spot_checks, trust};
+use super::lifecycle::{jobs, outages, results, scheduling};
+use super::tasks::metering;
+use super::{pools, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::{
@@ -26,9 +29,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::LogPruned(_) | Event::ClockRead(_) | Event::UpgradeStarted(_) => world.cluster.apply(event, now),
         Event::ClusterUpgraded(_) => super::upgrades::upgraded(world, adapters),
-        Event::LeasesPaused(_) => super::outages::paused(world),
-        Event::LeasesResumed(_) => super::outages::resumed(world),
-        Event::StorageChanged(e) => super::outages::storage_changed(world, e),
+        Event::LeasesPaused(_) => outages::paused(world),
+        Event::LeasesResumed(_) => outages::resumed(world),
+        Event::StorageChanged(e) => outages::storage_changed(world, e),
         Event::NodeRemoved(NodeRemoved { node }) | Event::NodeLost(NodeLost { node, .. }) => {
             world.cluster.apply(event, now);
             agents::disconnect_all(world, *node);
@@ -52,7 +55,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::InvitationAccepted(_)
         | Event::UserChanged(_)
         | Event::UserRemoved(_) => super::users::apply(world, by, event),
-        Event::BlobRecorded(e) => super::blobs::recorded(world, by, e),
+        Event::BlobRecorded(e) => blobs::recorded(world, by, e),
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
         Event::BlobsClaimed(e) => world.tenants.blobs_mut().claim(e.project, &e.digests, now.at),
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
@@ -129,7 +132,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::JobCancelRequested(e) => world.jobs.request_cancellation(e, now.index),
         Event::EffectStarted(e) => world.jobs.start_effect(e, now.index),
         Event::EffectFailed(e) => jobs::apply::effect_failed(world, e),
-        Event::JobInputsListed(e) => super::blobs::listed(world, e),
+        Event::JobInputsListed(e) => blobs::listed(world, e),
         Event::StagePlanned(e) => jobs::apply::planned(world, e, adapters),
         Event::JobAdmitted(e) => jobs::apply::admitted(world, e),
         Event::JobReduced(e) => jobs::apply::reduced(world, e),
@@ -156,9 +159,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
         Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
         Event::ShardAbandoned(e) => tasks::attempts::abandoned(world, e),
-        Event::TaskSettled(e) => tasks::machines::verdicts::settled(world, e, adapters),
-        Event::AgentExcluded(e) => tasks::machines::consequences::excluded(world, e),
-        Event::AgentReadmitted(e) => tasks::machines::consequences::readmitted(world, e),
+        Event::TaskSettled(e) => tasks::verdicts::settled(world, e, adapters),
+        Event::AgentExcluded(e) => tasks::consequences::excluded(world, e),
+        Event::AgentReadmitted(e) => tasks::consequences::readmitted(world, e),
         Event::AgentCleared(e) => world.scheduler.workers_mut().clear_outvoted(e.project, e.agent),
 
         Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
@@ -190,11 +193,11 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
         Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
-        Event::ResultsDoubted(e) => super::verification::doubts::doubted(world, e),
+        Event::ResultsDoubted(e) => super::builtin::doubts::doubted(world, e),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 
-        Event::ReviewSettled(e) => super::reviews::settled(world, e),
+        Event::ReviewSettled(e) => tasks::reviews::settled(world, e),
         Event::PricesChanged(_)
         | Event::CreditIssued(_)
         | Event::CreditRevoked(_)

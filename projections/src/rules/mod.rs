@@ -10,42 +10,35 @@
 //! applies facts, decides and finishes the batch, while every other node folds what the log recorded.
 
 mod admit;
-mod agents;
 mod apply;
+mod base;
 mod blob_quota;
-mod blobs;
+mod builtin;
 mod consent;
 mod decide;
 mod deletion;
 mod faults;
-mod jobs;
-mod metering;
-mod outages;
-mod payments;
+mod lifecycle;
 mod permissions;
 mod pools;
 mod provider_keys;
-mod results;
-mod reviews;
-mod scheduling;
 mod tasks;
 mod upgrades;
 mod users;
-mod verification;
 
-pub use decide::Agenda;
+pub use base::decider::Agenda;
+pub(crate) use base::obstacle::Obstacle;
+pub use builtin::recall::recall_results;
 pub use deletion::undeletable;
-pub use jobs::admit::{
+pub use lifecycle::jobs::admit::{
     REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_project_limits, check_verifiable,
 };
-pub use jobs::dependencies::check_dependency;
-pub(crate) use jobs::escrow::Escrow;
-pub use jobs::escrow::UNOBSERVED_TIME_MAX;
-pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
-pub(crate) use jobs::obstacle::Obstacle;
-pub use scheduling::objections::{Objection, objections};
+pub use lifecycle::jobs::dependencies::check_dependency;
+pub(crate) use lifecycle::jobs::funding::{reservation, stage_cost, stage_price};
+pub use lifecycle::scheduling::objections::{Objection, objections};
+pub(crate) use tasks::escrow::Escrow;
+pub use tasks::escrow::UNOBSERVED_TIME_MAX;
 pub use upgrades::{leader_started, require_ordinary};
-pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection};
@@ -210,7 +203,7 @@ impl World {
         self.scheduler.expire_starts(now.elapsed);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
-                jobs::funding::refresh(self, project);
+                lifecycle::jobs::funding::refresh(self, project);
             }
         }
     }

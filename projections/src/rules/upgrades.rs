@@ -121,7 +121,7 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     });
     if let Some(computed) = job.task_verification().map(|verification| verification.computed.clone()) {
         world.verification.spot_checks_mut().drop_imported(id);
-        super::verification::recall::rerun(world, id, computed);
+        super::builtin::recall::rerun(world, id, computed);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Users and their keys, and the end of a removed user's jobs.
 
-use super::decide::Decider;
-use super::payments::release_escrow;
+use super::base::decider::Decider;
+use super::base::payments::release_escrow;
 use crate::rejection::Admitted;
 use crate::world::World;
 use forge_event::{Event, Fact, JobCancelled, RequestOrigin, Timestamp};

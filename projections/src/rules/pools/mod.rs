@@ -6,7 +6,7 @@
 
 mod need;
 
-use super::decide::Decider;
+use super::base::decider::Decider;
 use super::provider_keys::TOKENS_MAX;
 use crate::agents::{Machine, Pool};
 use crate::scheduler::Grace;

@@ -7,11 +7,11 @@
 use crate::agents::{Pool, PoolState, Sample};
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
-use crate::rules::jobs::apply::startable_shards;
-use crate::rules::scheduling::assign::startable_count;
-use crate::rules::tasks::machines::witnesses;
-use crate::rules::verification::assign::Eligibility;
-use crate::rules::verification::outsiders::demand_of_check;
+use crate::rules::builtin::assign::Eligibility;
+use crate::rules::builtin::outsiders::demand_of_check;
+use crate::rules::lifecycle::jobs::apply::startable_shards;
+use crate::rules::lifecycle::scheduling::assign::startable_count;
+use crate::rules::tasks::witnesses;
 use crate::scheduler::{JobWork, Part, Position, Room};
 use crate::world::World;
 use alloc::borrow::Cow;

@@ -6,9 +6,9 @@
 use crate::adapter::{Adapters, TaskAdapter};
 use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spec};
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::blobs;
-use crate::rules::jobs::admit::unfinished_job;
-use crate::rules::jobs::obstacle::{check_schedulable, too_large_task};
+use crate::rules::base::blobs;
+use crate::rules::base::obstacle::{check_schedulable, too_large_task};
+use crate::rules::lifecycle::jobs::admit::unfinished_job;
 use crate::world::{RetiredChange, World};
 use alloc::format;
 use alloc::sync::Arc;

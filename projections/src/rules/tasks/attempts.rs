@@ -2,9 +2,9 @@
 
 use super::rows;
 use crate::jobs::Progress;
-use crate::rules::decide::Decider;
-use crate::rules::jobs::apply::advance;
-use crate::rules::jobs::decide::fail;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::jobs::apply::advance;
+use crate::rules::lifecycle::jobs::decide::fail;
 use crate::world::World;
 use forge_event::{
     Abandonment, AgentId, Diagnostic, Failure, JobId, LeaseId, Runs, ShardAbandoned, ShardIndex, ShardRequeued,

@@ -6,10 +6,10 @@
 use super::rows;
 use crate::jobs::Progress;
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::decide::Decider;
-use crate::rules::jobs::admit::unfinished_job;
-use crate::rules::jobs::apply::advance;
-use crate::rules::scheduling::revoke;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::jobs::admit::unfinished_job;
+use crate::rules::lifecycle::jobs::apply::advance;
+use crate::rules::lifecycle::scheduling::revoke;
 use crate::scheduler::ShardState;
 use crate::world::{RowOutcome, World};
 use alloc::format;

@@ -2,9 +2,9 @@
 //!
 //! No failure gets a second opinion, then. A broken machine is recognised by failing while another one does not.
 
-use crate::rules::scheduling::apply::end_without_result;
-use crate::rules::scheduling::objections::Objection;
-use crate::rules::scheduling::retry::candidates;
+use crate::rules::lifecycle::scheduling::apply::end_without_result;
+use crate::rules::lifecycle::scheduling::objections::Objection;
+use crate::rules::lifecycle::scheduling::retry::candidates;
 use crate::scheduler::LeaseEnd;
 use crate::world::{RowOutcome, TaskRow, World};
 use alloc::string::{String, ToString};

@@ -1,12 +1,12 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
 
-use super::machines::claims;
+use super::claims;
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::AttemptCheckpoint;
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::decide::Decider;
-use crate::rules::scheduling::apply::amend_history;
-use crate::rules::scheduling::assign::{assign, startable_count};
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::scheduling::apply::amend_history;
+use crate::rules::lifecycle::scheduling::assign::{assign, startable_count};
 use crate::scheduler::{Claimed, Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;

@@ -4,14 +4,20 @@
 //! in one of three ways: its program has a result, it is abandoned because no attempt produces one, or it is cancelled.
 //! It then gets its row, which is final.
 
-pub(super) mod additions;
-pub(super) mod attempts;
-pub(super) mod cancel;
-pub(super) mod in_place;
-pub(super) mod interruptions;
-pub(super) mod machines;
-pub(super) mod phases;
-pub(super) mod resumption;
-pub(super) mod reuse;
-pub(super) mod rows;
-pub(super) mod time_limit;
+pub mod additions;
+pub mod attempts;
+pub mod cancel;
+pub mod claims;
+pub mod consequences;
+pub mod escrow;
+pub mod in_place;
+pub mod interruptions;
+pub mod metering;
+pub mod phases;
+pub mod resumption;
+pub mod reuse;
+pub mod reviews;
+pub mod rows;
+pub mod time_limit;
+pub mod verdicts;
+pub mod witnesses;

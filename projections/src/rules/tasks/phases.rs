@@ -1,8 +1,8 @@
 //! What agents report about attempts that last: their phases, which drive metering, and batches that they cut short.
 
+use super::escrow::UNOBSERVED_TIME_MAX;
+use super::metering;
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::jobs::escrow::UNOBSERVED_TIME_MAX;
-use crate::rules::metering;
 use crate::scheduler::Observed;
 use crate::world::World;
 use forge_event::{AgentId, AttemptStatus, AttemptsObserved, DurationMs, LeaseId, Phase, Timestamp, limits};

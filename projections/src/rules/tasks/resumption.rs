@@ -7,7 +7,7 @@ use super::interruptions;
 use crate::agents::{Agent, Lost};
 use crate::jobs::{AttemptCheckpoint, EndedAttempt};
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::blobs::SALVAGE_TIME;
+use crate::rules::base::blobs::SALVAGE_TIME;
 use crate::scheduler::Interrupted;
 use crate::world::{RetiredChange, World};
 use alloc::collections::BTreeSet;

@@ -1,17 +1,15 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
-use super::interruptions;
-use super::machines::{claims, consequences, witnesses};
+use super::{claims, consequences, interruptions, reviews, witnesses};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::{AttemptCheckpoint, AttemptStart, Check, Progress};
-use crate::rules::decide::Decider;
-use crate::rules::jobs::apply::advance;
-use crate::rules::jobs::decide::fail;
-use crate::rules::payments::release_escrow;
-use crate::rules::reviews;
-use crate::rules::scheduling::apply::amend_history;
-use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates, candidates_for};
+use crate::rules::base::decider::Decider;
+use crate::rules::base::payments::release_escrow;
+use crate::rules::lifecycle::jobs::apply::advance;
+use crate::rules::lifecycle::jobs::decide::fail;
+use crate::rules::lifecycle::scheduling::apply::amend_history;
+use crate::rules::lifecycle::scheduling::retry::{LAST_ATTEMPT, candidates, candidates_for};
 use crate::scheduler::{Claimed, Claims, LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};

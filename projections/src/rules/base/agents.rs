@@ -1,0 +1,167 @@
+//! Agents arriving, leaving and being forgotten.
+//!
+//! Invariant: an agent is forgotten only once no unfinished job, lease, unsigned result or holdback refers to it, so
+//! the rules may index every agent that they find there. A finished job can outlive its agents, and needs only the
+//! verdicts against them, which are kept.
+
+use super::decider::Decider;
+use crate::agents::{Kept, Lost};
+use crate::scheduler::Grace;
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::{
+    AgentEnrolled, AgentForgotten, AgentId, AgentLost, CreditPosted, DurationMs, Elapsed, EnrolmentForgotten,
+    EventIndex, JobId, LostReason, NodeId, PostReason, Timestamp,
+};
+
+/// How long an ephemeral agent may stay offline.
+const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);
+/// How long an agent that enrolled with a reusable token may stay offline.
+const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
+/// How long an agent may stay offline if no shorter limit applies, or if it is drained, quarantined or removed.
+const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
+/// Maximum number of agents, and separately of tokens, that one batch removes from the state.
+const FORGOTTEN_MAX: usize = 1024;
+
+/// Registers a newly enrolled agent with verification and the scheduler.
+pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
+    let id = AgentId::from_event(world.batch.index);
+    world.verification.trust_mut().enrol(id, e.anchor);
+    world.scheduler.workers_mut().enrol(
+        id,
+        e.provider,
+        world.verification.trust()[id].lease_limit(),
+        world.batch.index,
+    );
+    if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
+        world.scheduler.workers_mut().claim(id, user, &world.agents[id].capabilities);
+    }
+    restart_absence(world, id);
+}
+
+/// Passes the start of a session, a shutdown or a change of an operator's drain on to the other subsystems.
+pub fn availability_changed(world: &mut World, id: AgentId) {
+    let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
+    world.scheduler.workers_mut().set_draining(id, is_draining);
+    restart_absence(world, id);
+}
+
+/// Ends a session whose connection has closed or broken.
+pub fn lost(world: &mut World, e: &AgentLost) {
+    let grace = if e.reason == LostReason::Left {
+        Grace::None
+    } else if world.agents[e.agent].session.is_some_and(|session| session.is_shutting_down) {
+        Grace::Short
+    } else {
+        Grace::Full
+    };
+    disconnect(world, e.agent, grace);
+}
+
+/// Ends an agent's session.
+pub fn disconnect(world: &mut World, id: AgentId, grace: Grace) {
+    let lost = Lost { index: world.batch.index, since: world.now().lease, is_unannounced: grace == Grace::Full };
+    world.agents.disconnect(id, lost);
+    if grace != Grace::None {
+        let has_work = has_work(world, id);
+        world.agents.losses_mut().add(id, lost, has_work);
+    }
+    world.scheduler.disconnect(id, grace, &world.cluster, world.at);
+    restart_absence(world, id);
+}
+
+/// Returns whether an agent has leases, or accepted results that it has yet to sign.
+fn has_work(world: &World, id: AgentId) -> bool {
+    !world.scheduler.leases().of(id).is_empty() || world.aggregation.chains()[id].accepted().next().is_some()
+}
+
+pub fn disconnect_all(world: &mut World, node: NodeId) {
+    for id in world.agents.connected_to(node).collect::<Vec<_>>() {
+        disconnect(world, id, Grace::Full);
+    }
+}
+
+/// Restarts the countdown after which an offline agent is removed from the state.
+pub fn restart_absence(world: &mut World, id: AgentId) {
+    let agent = &world.agents[id];
+    // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
+    // weaken the evidence that it takes to prove a result wrong. An agent under review also waits for an operator.
+    if agent.session.is_some() || world.agents.is_anchor(id) || world.ledger.reviews(id).next().is_some() {
+        world.agents.absences_mut().set(id, None);
+        return;
+    }
+    // An agent that is drained or suspect is kept for the longest time, whatever its type.
+    let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
+    let absence_max = if is_routine && agent.capabilities.is_ephemeral {
+        // Being forgotten releases the holdback, so a dishonest agent could otherwise escape a refund by leaving.
+        let is_refundable = world.ledger.holdback().held(id).keys().any(|project| !world.is_unlimited(*project));
+        if is_refundable { FLEET_ABSENCE_MAX } else { EPHEMERAL_ABSENCE_MAX }
+    } else if is_routine && agent.is_fleet {
+        FLEET_ABSENCE_MAX
+    } else {
+        ABSENCE_MAX
+    };
+    let kept = match world.scheduler.unfinished_job_known_to(id) {
+        Some(job) => Kept::ForJob(job),
+        None => Kept::Until(world.cluster.deadline(world.at.after(absence_max))),
+    };
+    world.agents.absences_mut().set(id, Some(kept));
+}
+
+/// Starts the clock for the offline agents that were kept for a job which has just finished.
+pub fn job_finished(world: &mut World, job: JobId) {
+    for id in world.agents.absences().kept_for(job) {
+        restart_absence(world, id);
+    }
+}
+
+/// Returns when [`forget_expired`] next has something to do.
+pub fn next_expiry(world: &World) -> Option<Timestamp> {
+    let timeline = world.cluster.timeline();
+    let agent = world.agents.absences().next_to_forget().and_then(|(deadline, _)| timeline.passes_at(deadline));
+    let token = world.agents.enrolments().next_to_forget().map(|(at, _)| timeline.confirmation_of(at));
+    agent.into_iter().chain(token).min()
+}
+
+/// Forgets a bounded number of tokens that no longer work and agents that are long gone. Any others stay due, so they
+/// wake the leader for another batch.
+pub fn forget_expired(d: &mut Decider<'_>) {
+    for _ in 0..FORGOTTEN_MAX {
+        match d.world.agents.enrolments().next_to_forget() {
+            Some((at, enrolment)) if at <= d.world.confirmed_date() && !d.is_full() => {
+                d.emit(EnrolmentForgotten { enrolment })
+            }
+            _ => break,
+        }
+    }
+    for _ in 0..FORGOTTEN_MAX {
+        let world = &*d.world;
+        let due = world.agents.absences().next_to_forget().filter(|(at, _)| world.cluster.time_of(*at) <= world.at);
+        let Some((_, agent)) = due else { break };
+        // An agent cannot be forgotten while it has leases or unsigned results. After so long offline, it has any only
+        // if earlier decision steps have a backlog, so leave it to a later batch.
+        let has_work = has_work(world, agent);
+        let provider = world.agents[agent].provider;
+        // Get everything that is held, by asking what is releasable at the latest possible time.
+        let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
+        if has_work || d.is_full() {
+            break;
+        }
+        // Release any earnings that are still held before forgetting the agent. All of its jobs have ended, so no spot
+        // check can make it forfeit them any more.
+        if let Some(amount) = held {
+            d.emit(CreditPosted { agent, provider, amount, reason: PostReason::Forgotten });
+        }
+        d.emit(AgentForgotten { agent });
+    }
+}
+
+/// Removes an agent from every subsystem.
+pub fn forgotten(world: &mut World, id: AgentId) {
+    assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
+    world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
+    world.agents.forget(id);
+    world.scheduler.forget_agent(id);
+    world.aggregation.chains_mut().forget(id);
+    world.verification.forget_agent(id);
+}

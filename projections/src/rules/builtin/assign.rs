@@ -1,0 +1,268 @@
+//! Choosing the agent that carries out a spot check.
+//!
+//! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
+//! most of its checks.
+
+use super::outsiders::{available, demand_of_check, is_outsider, provider_of};
+use super::verdicts::{abandon, judge_answers};
+use crate::demand::Demand;
+use crate::random::Random;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::scheduling::assign::{agents_to_withhold, assign, may_use};
+use crate::verification::SpotCheck;
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use forge_event::{
+    AbandonReason, AgentId, AttemptNumber, JobId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
+};
+
+/// One batch considers this many of the oldest waiting checks, plus a random sample of the same size.
+const CHECKS_SEEN_MAX: usize = 256;
+/// A check is abandoned after this many agents have taken it without answering.
+const UNANSWERED_MAX: usize = 3;
+/// A required check is abandoned after this many unanswered assignments. It can go to one agent several times.
+const REQUIRED_UNANSWERED_MAX: usize = 6;
+
+/// The size of the random sample of agents that is tried before all agents with room are searched.
+const AGENTS_SEEN_MAX: usize = 64;
+/// An agent may hold this many checks beyond its window, or an eighth of its window if that is more, so that checks do
+/// not have to wait for a free agent.
+const CHECKS_AHEAD_MIN: u32 = 4;
+
+/// Assignments that have been chosen but not emitted yet, so that those for one agent and stage can share an event.
+#[derive(Default)]
+struct Pending {
+    shards: BTreeMap<(JobId, u16, AgentId, AttemptNumber), Vec<ShardIndex>>,
+    counts: BTreeMap<AgentId, u32>,
+}
+
+impl Pending {
+    /// Emits the pending assignments, and empties the list.
+    fn flush(&mut self, d: &mut Decider<'_>) {
+        for ((job, _, agent, attempt), shards) in core::mem::take(self).shards {
+            let role = if d.world.agents[agent].anchor { Role::Anchor } else { Role::SpotCheck };
+            assign(d, job, agent, Runs::unsorted(shards), attempt, role);
+        }
+    }
+}
+
+enum Checker {
+    Free(AgentId),
+    /// An agent may be able to take the check later.
+    Busy,
+    /// No connected agent can ever take the check.
+    None,
+}
+
+/// Assigns waiting spot checks, and abandons those that no agent can carry out.
+pub fn assign_spot_checks(d: &mut Decider<'_>) {
+    let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
+        d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
+    });
+    let mut jobs_with_busy_checkers = BTreeSet::new();
+    // Assignments are collected here, so that several can share an event.
+    let mut pending = Pending::default();
+    for &(job, shard) in &ready {
+        d.working_on(job);
+        if !d.may_assign() {
+            break;
+        }
+        // A decision about another check may have closed this one.
+        let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
+        if check.ready_at.is_none() || jobs_with_busy_checkers.contains(&job) && !check.is_disputed() {
+            continue;
+        }
+        let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
+        let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
+
+        let mut eligibility = Eligibility::of(&d.world, &check);
+        match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
+            Some((_, Checker::Busy)) => {
+                jobs_with_busy_checkers.insert(job);
+                let awaits_anchor = eligibility.awaits_anchor();
+                let is_awaited = |id| eligibility.allows(id) && (!awaits_anchor || d.world.agents[id].anchor);
+                let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], is_awaited);
+                d.withheld.extend(agents);
+                continue;
+            }
+            Some((attempt, Checker::Free(agent))) => {
+                d.assignable -= 1;
+                // An assignment that reserves resources is emitted at once, because the next search sees
+                // only the reservations in the state.
+                let reserves_resources = d.world.scheduler.workers()[agent]
+                    .reservation_for(&demand_of_check(&d.world, job, shard))
+                    != Resources::NONE;
+                if reserves_resources {
+                    pending.flush(d);
+                }
+                let stage = d.world.jobs[job].stage_number_of(shard);
+                pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
+                *pending.counts.entry(agent).or_default() += 1;
+                if reserves_resources {
+                    pending.flush(d);
+                }
+            }
+            Some((_, Checker::None)) | None => {
+                pending.flush(d);
+                let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
+                abandon(d, &check, reason);
+                // A verdict may have excluded an agent that other checks await.
+                judge_answers(d);
+            }
+        }
+        d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
+    }
+    pending.flush(d);
+}
+
+/// Decides which agents may carry out a spot check.
+pub(in crate::rules) struct Eligibility<'w> {
+    world: &'w World,
+    check: &'w SpotCheck,
+    demand: Cow<'w, Demand>,
+    /// Whether to skip quarantined agents, and providers that have already been asked for this check. Either could use
+    /// up its limited attempts by never answering.
+    wants_fresh: bool,
+}
+
+impl<'w> Eligibility<'w> {
+    pub fn of(world: &'w World, check: &'w SpotCheck) -> Self {
+        let demand = demand_of_check(world, check.result.lease.job, check.result.lease.shard);
+        Eligibility { world, check, demand, wants_fresh: false }
+    }
+
+    /// Returns whether an agent may take the check, given room for it.
+    pub fn allows(&self, id: AgentId) -> bool {
+        self.world.agents[id].accepts_work() && self.allows_once_connected(id)
+    }
+
+    /// Returns whether the check goes to an anchor even if other agents are idle.
+    fn awaits_anchor(&self) -> bool {
+        self.check.is_disputed() && self.world.agents.anchors().any(|id| self.allows(id))
+    }
+
+    /// Like [`Eligibility::allows`], but ignores whether the agent is offline or draining.
+    fn allows_once_connected(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, demand, wants_fresh } = self;
+        if check.is_required {
+            let is_fresh = !world.verification.trust()[id].is_suspect()
+                && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
+            return (is_fresh || !wants_fresh)
+                && self.can_vote(id)
+                && world.scheduler.workers().meets(id, demand)
+                && world.verification.trust()[id].lease_limit() > 0;
+        }
+        let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
+            0 => true,
+            // An agent is normally asked only once. An anchor that has not answered a disputed check is asked again,
+            // because only an anchor can settle the dispute.
+            1 => {
+                world.agents[id].anchor && check.is_disputed() && check.answers.iter().all(|answer| answer.agent != id)
+            }
+            _ => false,
+        };
+        may_be_asked
+            && id != check.result.agent
+            && world.scheduler.workers().meets(id, demand)
+            && !world.verification.trust()[id].is_suspect()
+    }
+
+    /// Returns whether an agent's answer would count in a required check, in which each provider has one vote.
+    fn can_vote(&self, id: AgentId) -> bool {
+        let Eligibility { world, check, .. } = self;
+        let job = check.result.lease.job;
+        let mut voters = check.results().map(|result| result.agent);
+        if check.answers.iter().any(|answer| answer.agent == id) {
+            return false;
+        }
+        // Once an anchor has a result in a dispute, any agent that has not voted may supply the second opinion. Its
+        // provider does not matter, because it cannot overrule the anchor.
+        if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
+            return voters.all(|voter| voter != id);
+        }
+        let is_quorum = matches!(world.jobs[job].submitted.verify, Some(Verify::Quorum { .. }));
+        if is_quorum && !check.is_disputed() {
+            voters.all(|voter| world.agents[voter].provider != world.agents[id].provider)
+        } else {
+            // In a dispute, an anchor does not use up its provider's vote.
+            let is_neutral = |voter| voter != id && check.is_disputed() && world.agents.is_anchor(voter);
+            voters.all(|voter| is_neutral(voter) || is_outsider(world, id, voter))
+        }
+    }
+}
+
+/// Finds an agent for a check.
+///
+/// `eligibility` is left as it was in the last search.
+fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> Checker {
+    let world = eligibility.world;
+    let check = eligibility.check;
+    let job = eligibility.check.result.lease.job;
+    if !check.is_required {
+        return find(eligibility, pending, &d.withheld);
+    }
+    // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
+    for wants_fresh in [true, false] {
+        eligibility.wants_fresh = wants_fresh;
+        if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, pending, &d.withheld) {
+            return found;
+        }
+    }
+    // No agent can take the check now. Wait for an absent one that could, unless an anchor's result suffices.
+    let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
+    let absent = available(world, job, &eligibility.demand).find(|(id, _)| !has_anchor && eligibility.can_vote(*id));
+    if let Some((_, Some(until))) = absent {
+        d.wake_at(until);
+    }
+    let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
+    if must_wait { Checker::Busy } else { Checker::None }
+}
+
+/// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
+fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
+    let Eligibility { world, check, demand, .. } = eligibility;
+    let workers = world.scheduler.workers();
+    let job = check.result.lease.job;
+    let providers: Vec<ProviderId> = check.results().filter_map(|result| provider_of(world, result.agent)).collect();
+    let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
+    let is_eligible = |id: &AgentId| eligibility.allows(*id);
+    let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
+    let has_room = |id: &AgentId| {
+        let worker = &workers[*id];
+        load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
+            && load(id) < worker.leases_max()
+            && worker.has_free_resources_for(demand)
+            && !world.scheduler.is_building(*id, job)
+            && may_use(world, withheld, *id, demand)
+    };
+
+    // Prefer an anchor for these checks. Only a dispute waits for one that is busy.
+    if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
+        let anchors = world.agents.anchors().filter(is_eligible);
+        if let Some(anchor) = anchors.filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
+            return Checker::Free(anchor);
+        }
+        if eligibility.awaits_anchor() {
+            return Checker::Busy;
+        }
+    }
+
+    // Try a random sample of the agents first, and fall back on the scheduler's best.
+    let seed = u64::from(check.seed) << 8 | check.asked.len() as u64;
+    let seen_max = world.scheduler.search_limit(AGENTS_SEEN_MAX);
+    let sample =
+        || world.agents.connected_from_random(Random(seed)).take(seen_max).filter(|id| has_room(id) && is_eligible(id));
+    let best = || {
+        world.scheduler.best_agent((job, &world.jobs[job], check.result.lease.shard), demand, |id| {
+            is_eligible(&id) && has_room(&id)
+        })
+    };
+    if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
+        return Checker::Free(agent);
+    }
+    // Also wait for an eligible agent that has only just disconnected, because it usually returns within seconds.
+    let may_return = || workers.in_grace().any(|id| eligibility.allows_once_connected(id));
+    if world.agents.connected().any(|id| is_eligible(&id)) || may_return() { Checker::Busy } else { Checker::None }
+}

@@ -1,0 +1,167 @@
+//! Who can confirm a result. An *outsider* to an agent is an anchor, or an agent of another provider.
+//!
+//! An agent must not be able to leave a job without outsiders, so nothing here depends on what that agent claims to
+//! have, or on the moment that it picks for its delivery.
+
+use crate::demand::Demand;
+use crate::jobs::Job;
+use crate::rules::lifecycle::scheduling::retry::failed_by;
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex, Timestamp, Verify};
+
+/// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
+const ABSENCE_MAX: DurationMs = DurationMs(300_000);
+
+/// Returns whether `witness` is independent enough to confirm the results of `agent`.
+pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    witness != agent && (world.agents[witness].anchor || provider_of(world, witness) != provider_of(world, agent))
+}
+
+/// Returns the provider of an agent, unless the agent has been forgotten.
+pub fn provider_of(world: &World, agent: AgentId) -> Option<ProviderId> {
+    world.agents.get(agent).map(|agent| agent.provider)
+}
+
+/// Returns whether an agent's word counts: it has not been removed or suspended.
+pub fn is_credible(world: &World, agent: AgentId) -> bool {
+    world.verification.trust().get(agent).is_none_or(|reputation| reputation.lease_limit() > 0)
+}
+
+/// Returns what an agent needs to reproduce the result of a shard of an unfinished job.
+pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, Demand> {
+    let job = &world.jobs[id];
+    let mut demand = world.scheduler.work(id).expect("the job is unfinished and admitted").demand(job, shard);
+    if !job.builds().is_empty() {
+        demand.to_mut().required.software.extend_from_slice(job.builds());
+    }
+    demand
+}
+
+/// Returns the agents that a job can count on for a demand, oldest first. An absent agent is returned with the time at
+/// which the job stops waiting for it.
+pub fn available<'w>(
+    world: &'w World,
+    job: JobId,
+    demand: &'w Demand,
+) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
+    let present = world.agents.iter().filter_map(move |(id, _)| availability(world, job, id));
+    present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.workers().meets(*id, demand))
+}
+
+/// Returns an agent's entry in [`available`], if it is present or the job still waits for it.
+pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, Option<Timestamp>)> {
+    let agent = &world.agents[id];
+    // A drained agent counts as absent from the time of its drain, even while it is connected.
+    let absent_since = match (agent.session, &agent.drain) {
+        (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
+        (None, _) => {
+            // A job does not wait for an agent that was lost before its submission.
+            let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
+            Some(world.cluster.time_of(lost.since))
+        }
+    };
+    let until = absent_since.map(|since| since.after(ABSENCE_MAX));
+    until.is_none_or(|until| world.at < until).then_some((id, until))
+}
+
+/// Returns whether an outsider could confirm an agent's result for a shard.
+pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
+    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
+}
+
+/// Returns whether an agent's result for a shard has to be confirmed by an outsider before its job moves on.
+pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
+    let job = &world.jobs[id];
+    job.is_critical()
+        || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
+}
+
+/// Returns an agent's builds of the software that a job requires.
+pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w String> {
+    world.agents[agent].builds_for(&job.submitted.requirements).collect()
+}
+
+/// How well the agents that share a set of builds can check each other's results, best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum BuildRank {
+    SettlesDisputes,
+    TwoProviders,
+    OneProvider { lacks_anchor: bool, provider: Option<ProviderId> },
+}
+
+/// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
+///
+/// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
+/// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
+/// `wake_at` is told when an absent agent stops counting.
+pub fn acceptable_builds<'w>(
+    world: &'w World,
+    id: JobId,
+    demand: &Demand,
+    wake_at: impl Fn(Timestamp),
+) -> Vec<Vec<&'w String>> {
+    let job = &world.jobs[id];
+    // For each set of builds, collect the providers that have it, and whether an anchor does.
+    let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
+    for (agent, until) in available(world, id, demand) {
+        let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
+        providers.insert(world.agents[agent].provider);
+        *has_anchor |= world.agents[agent].anchor;
+        if let Some(until) = until {
+            wake_at(until);
+        }
+    }
+    let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
+        let providers_needed = if !has_anchor {
+            3
+        } else if job.is_critical() {
+            2
+        } else {
+            1
+        };
+        if providers.len() >= providers_needed || job.submitted.verify == Some(Verify::None) {
+            BuildRank::SettlesDisputes
+        } else if providers.len() >= 2 {
+            BuildRank::TwoProviders
+        } else {
+            BuildRank::OneProvider { lacks_anchor: !has_anchor, provider: providers.first().copied() }
+        }
+    };
+    let best_rank = owners.values().map(rank).min();
+    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best_rank).map(|(builds, _)| builds).collect()
+}
+
+/// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
+///
+/// The provider of the agent that asks for more is not counted until another has failed the shard too. Otherwise it
+/// could leave too few others to overrule it.
+pub fn confirmable_capacity(
+    world: &World,
+    (id, shard): (JobId, ShardIndex),
+    reporter: AgentId,
+    resource: impl Fn(Resources) -> u64,
+) -> u64 {
+    let mut anchor_capacity = 0;
+    let mut by_provider = BTreeMap::new();
+    for (agent, _) in available(world, id, &demand_of_check(world, id, shard)) {
+        let capacity = resource(world.scheduler.workers()[agent].capacity);
+        let provider_capacity = by_provider.entry(world.agents[agent].provider).or_default();
+        *provider_capacity = capacity.max(*provider_capacity);
+        if world.agents[agent].anchor && !world.jobs[id].is_critical() {
+            anchor_capacity = capacity.max(anchor_capacity);
+        }
+    }
+    let is_corroborated = world.agents[reporter].anchor
+        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
+    if !is_corroborated && by_provider.len() > 1 {
+        by_provider.remove(&world.agents[reporter].provider);
+    }
+    let mut capacities = Vec::from_iter(by_provider.into_values());
+    capacities.sort_unstable();
+    // Two providers can supply the second largest capacity. If there is only one provider, its own counts.
+    capacities.into_iter().rev().take(2).min().unwrap_or(0).max(anchor_capacity)
+}

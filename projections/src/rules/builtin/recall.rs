@@ -1,0 +1,263 @@
+//! Taking a discredited agent's results out of unfinished jobs, and repairing the stages that were planned from them.
+
+use super::spot_checks;
+use crate::adapter::Adapters;
+use crate::aggregation::StageAccumulators;
+use crate::collections::ShardSet;
+use crate::jobs::{BoundStage, JobState, Progress};
+use crate::rules::base::decider::Decider;
+use crate::rules::base::payments::refund_discarded_stages;
+use crate::rules::lifecycle::jobs::apply::{add_evidence, advance};
+use crate::rules::lifecycle::jobs::decide::fail;
+use crate::rules::lifecycle::jobs::funding;
+use crate::rules::lifecycle::scheduling::retry::LAST_ATTEMPT;
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, Digest, Failure, JobId, RequeueReason, Run, Runs, ShardIndex, ShardRequeued, ShardSkipped, StagesCompared,
+};
+
+/// Maximum number of runs of recalled shards that one event requeues.
+const REQUEUED_RUNS_MAX: usize = 1024;
+
+/// Recalls what an agent has contributed to all unfinished jobs: its results, and its confirmations of other results.
+pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
+    spot_checks::recheck_witnessed(world, agent);
+    for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
+        recall_results(world, agent, job, adapters);
+    }
+}
+
+/// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
+/// requeue their shards. Does nothing once the job has a result, or if its results cannot be verified.
+///
+/// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
+pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
+    world.working_on(id);
+    let Some(job) = world.jobs.unfinished(id) else { return };
+    if job.result.is_some() || job.hold.is_none() || !job.is_verifiable() {
+        return;
+    }
+    if job.has_tasks() {
+        return recall_rows(world, agent, id);
+    }
+    let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
+    for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
+        world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
+    }
+    for (position, &stage) in stages.iter().enumerate() {
+        if !world.aggregation.accumulators().has_results_of((id, stage), agent) {
+            continue;
+        }
+        // If a later stage was planned from this one, keep its current results to compare them with the rerun. Do so
+        // only at the first recall, after which the accumulators no longer hold what that plan was based on.
+        let is_first_doubt = position + 1 < stages.len()
+            && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
+        let earlier_results = if is_first_doubt { world.aggregation.accumulators().of_stage(id, stage) } else { None };
+        let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
+        let bound_stage = world.jobs[id].bind(stage, adapters);
+        let (dropped, authors) =
+            world.aggregation.accumulators_mut().recall((id, stage), bound_stage, agent, is_leaving);
+        world.verification.recalls_mut().add_replaced(id, authors);
+        // A stage with a single accumulator loses all of its folded shards.
+        let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound_stage.stage.shards));
+        if !dropped.is_empty()
+            && let Some(earlier_results) = earlier_results
+        {
+            world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound_stage, &earlier_results)));
+        }
+        rerun(world, id, dropped);
+    }
+}
+
+/// Has the tasks of a verified job run again whose rows an agent has computed or confirmed.
+pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
+    if world.scheduler.track_records().get(id, agent).is_none() {
+        return;
+    }
+    let rows = world.scheduler.track_records_mut().update(id, agent, |record| {
+        record.has_contributed = false;
+        core::mem::take(&mut record.rows)
+    });
+    // Some of them may have been recalled already, because of another agent.
+    let computed = &world.jobs[id].task_verification().expect("the job is verified").computed;
+    let tasks = rows.runs().flat_map(|run| run.first..=run.last).filter(|task| computed.contains(*task));
+    let tasks = tasks.map(one).collect();
+    rerun(world, id, tasks);
+}
+
+/// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
+fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
+    // Start with the accepted shards, leave out those that are unsigned or already recalled, and add the resumed ones,
+    // whose first cells have been folded.
+    let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
+    for result in world.aggregation.chains().awaiting_signature(id) {
+        folded.remove(one(result.lease.shard));
+    }
+    if let Some(recall) = world.verification.recalls().of_job(id) {
+        for run in recall.unqueued() {
+            folded.remove(run);
+        }
+    }
+    for shard in world.aggregation.partial_shards().resumed(id) {
+        if (stage.first..=stage.last).contains(&shard) {
+            folded.insert(one(shard));
+        }
+    }
+    folded
+}
+
+fn one(shard: ShardIndex) -> Run {
+    Run { first: shard, last: shard }
+}
+
+/// Returns the digest of all results of a stage, whichever agents delivered them.
+///
+/// It may depend on where checkpoints cut a shard, in which case later stages are rerun needlessly.
+fn digest_of_results(stage: BoundStage<'_>, results: &StageAccumulators) -> Digest {
+    let merged = results.merged(|bytes| stage.decode_accumulator(bytes));
+    Digest::of(&merged.expect("an adapter decodes the accumulators that it encoded").encode())
+}
+
+/// Arranges for shards whose results were dropped to be run again.
+pub(crate) fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
+    if dropped.is_empty() {
+        return;
+    }
+    // A shard that was resumed from a checkpoint has lost only its first cells. It is still queued or running, so it
+    // must not be requeued with the others, but it has to start again from its first cell.
+    let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
+    for shard in
+        world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
+    {
+        dropped.remove(one(shard));
+        if work.wait(shard).is_some() {
+            world.aggregation.partial_shards_mut().remove(id, shard);
+        } else {
+            // An attempt at the remaining cells is under way. Mark the shard to start over once that has ended.
+            world.verification.recalls_mut().add_orphan(id, shard);
+        }
+    }
+    let shards = Runs(dropped.runs().collect());
+    mark_recalled(world, id, &shards);
+    if !shards.is_empty() {
+        world.jobs.end_effect(id);
+        world.jobs.advance(id, Progress::Unfolded, shards.count());
+        if world.jobs[id].has_tasks() {
+            world.jobs.recall_rows(id, &shards);
+        }
+    }
+}
+
+/// Notes that shards have to be requeued, and drops the spot checks of their results.
+fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
+    let last_attempt = world.scheduler.work(id).expect("the job is unfinished and admitted").last_attempt;
+    world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
+    spot_checks::forget(world, id, shards);
+}
+
+/// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the
+/// rest.
+pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>) -> Vec<ShardIndex> {
+    let orphans: Vec<ShardIndex> =
+        shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
+    if !orphans.is_empty() {
+        mark_recalled(world, id, &Runs::unsorted(orphans));
+    }
+    shards
+}
+
+/// Requeues recalled shards. A job gets the next portion once it has few unassigned runs left.
+pub fn requeue_recalled(d: &mut Decider<'_>) {
+    for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
+        d.working_on(job);
+        while !d.is_full()
+            && d.world.scheduler.work(job).is_some_and(|work| work.untouched().run_count() < REQUEUED_RUNS_MAX)
+            && let Some(recall) =
+                d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
+        {
+            let shards = Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect());
+            let attempt = recall.attempt;
+            d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
+            if attempt >= LAST_ATTEMPT {
+                fail(d, job, Failure::TooManyRecalls);
+            }
+        }
+    }
+}
+
+/// Puts recalled shards back into the queue.
+pub fn requeued(world: &mut World, e: &ShardRequeued) {
+    world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
+    world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
+    world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
+    add_evidence(world, e.job);
+}
+
+/// Counts shards as done without a result, and makes sure that their stage will be discarded.
+pub fn skipped(world: &mut World, e: &ShardSkipped) {
+    let stage = world.jobs[e.job].stage_number_of(e.shards.0[0].first);
+    let doubted =
+        world.verification.recalls().doubted_before(e.job, stage).expect("only shards of a doubted plan are skipped");
+    // Without a digest to compare with, the doubted stage counts as changed, which discards the later stages.
+    world.verification.recalls_mut().doubt((e.job, doubted), None);
+    for shard in e.shards.iter() {
+        let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
+        world.batch.because(wait.expect("a skipped shard has just been requeued").origin);
+        world.scheduler.finish(e.job, &world.jobs[e.job], one(shard));
+        world.aggregation.partial_shards_mut().remove(e.job, shard);
+    }
+    advance(world, e.job, Progress::Skipped, e.shards.count());
+    spot_checks::try_finish_stage(world, e.job);
+}
+
+/// Compares stages that were partly rerun with their earlier results, once their job has nothing else left to do.
+///
+/// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new
+/// ones.
+pub fn compare_stages(d: &mut Decider<'_>) {
+    for id in d.world.verification.recalls().jobs_with_doubted_stages() {
+        d.working_on(id);
+        if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(&d.world, id) || d.is_full()
+        {
+            continue;
+        }
+        let world = &*d.world;
+        let has_changed = |&(stage, earlier_digest): &(u16, Option<Digest>)| {
+            let results =
+                world.aggregation.accumulators().of_stage(id, stage).expect("a valid stage keeps its results");
+            earlier_digest.is_none_or(|earlier_digest| {
+                digest_of_results(world.jobs[id].bind(stage, d.adapters), &results) != earlier_digest
+            })
+        };
+        let changed = world.verification.recalls().doubted_stages(id).find(has_changed).map(|(stage, _)| stage);
+        d.emit(StagesCompared { job: id, changed });
+        if changed.is_some() {
+            refund_discarded_stages(d, id);
+        }
+    }
+}
+
+/// Clears a job's doubted stages, and discards the stages after one whose results have changed.
+pub fn stages_compared(world: &mut World, e: &StagesCompared) {
+    world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
+    world.verification.recalls_mut().clear_doubts(e.job);
+    if let Some(changed_stage) = e.changed {
+        let project = world.jobs[e.job].project();
+        let stages = world.jobs[e.job].valid_stages();
+        let later_stages: Vec<(u16, Run)> = stages
+            .filter(|(number, _)| *number > changed_stage)
+            .map(|(number, stage)| (number, stage.shards))
+            .collect();
+        for (number, shards) in later_stages {
+            let authors = world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
+            world.verification.recalls_mut().add_replaced(e.job, authors);
+            spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
+        }
+        // The stages that replace the discarded ones have to fit within the job's credit limit.
+        let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
+        world.jobs.discard_stages_after(e.job, changed_stage, held);
+        funding::refresh(world, project);
+    }
+    spot_checks::try_finish_stage(world, e.job);
+}

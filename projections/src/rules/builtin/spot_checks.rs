@@ -1,0 +1,215 @@
+//! Opening and closing spot checks, and holding a stage back until its checks are done.
+
+use super::outsiders::{is_credible, is_outsider};
+use super::trust;
+use crate::rules::base::decider::Decider;
+use crate::verification::{Candidate, SignedResult, SpotCheck};
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::{
+    AbandonReason, AgentId, Elapsed, JobId, LeaseId, Runs, ShardVerified, SpotCheckAbandoned, SpotCheckChosen,
+    TrustLevel, VerificationSetting, Verify,
+};
+
+/// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
+const INTERVAL_MS: u64 = 50;
+/// Maximum number of earlier results that one batch queues for a spot check, as when the agent that confirmed them has
+/// been discredited. In that case the rest count as missed checks, which the job's result shows.
+pub(super) const RECHECKS_MAX: usize = 2048;
+
+/// Opens a spot check for each result that was chosen in this batch.
+pub fn open_chosen(d: &mut Decider<'_>) {
+    while let Some(first) = d.world.verification.spot_checks().chosen().front().map(|chosen| chosen.result) {
+        let agent = first.agent;
+        let LeaseId { job, shard, attempt } = first.lease;
+        // One event covers the following results of the same agent, job and attempt. Applying it takes them off the
+        // list.
+        let mut shards = Runs::one(shard);
+        let mut last = shard;
+        for Candidate { result: next, .. } in d.world.verification.spot_checks().chosen().iter().skip(1) {
+            if (next.agent, next.lease.job, next.lease.attempt) != (agent, job, attempt) || next.lease.shard <= last {
+                break;
+            }
+            last = next.lease.shard;
+            shards.push(last);
+        }
+        d.emit(SpotCheckChosen { job, agent, attempt, shards });
+    }
+}
+
+/// Opens the spot checks of chosen results.
+pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
+    let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched().shard_count() > 0);
+    let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
+    let now = world.elapsed();
+    // A check that can wait is put off until the next multiple of the interval, so that several become ready together.
+    let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
+    let mut random = world.batch.random();
+    let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
+    for shard in e.shards.iter() {
+        let Candidate { result, last_attempt, is_required } = world.verification.spot_checks_mut().pop_chosen();
+        let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
+        assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
+        world.batch.because(result.received);
+        let check = SpotCheck {
+            result,
+            answers: Vec::new(),
+            attempt: world.scheduler.history(e.job, shard).last_attempt.max(last_attempt),
+            is_required,
+            asked: Vec::new(),
+            ready_at: Some(ready_at),
+            origin: world.batch.index,
+            by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
+            seed: random.below(u32::MAX),
+            // If the verification budget runs short, the checked agent helps to pay for the check. Allow that only for
+            // a result's first check, so that the agent does not pay twice.
+            may_share: last_attempt == result.lease.attempt,
+        };
+        world.verification.spot_checks_mut().add(check);
+    }
+}
+
+/// Records a signed answer to a spot check.
+pub fn answered(world: &mut World, answer: SignedResult) {
+    let now = world.now();
+    let LeaseId { job, shard, .. } = answer.lease;
+    world.verification.trust_mut().note_evidence(now.index);
+    let check = world.verification.spot_checks().get(job, shard);
+    let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
+    let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
+    if was_awaited && opens_dispute {
+        world.jobs.count_wrong_results(job, 1);
+    }
+}
+
+/// Closes the spot checks of confirmed results.
+pub fn verified(world: &mut World, e: &ShardVerified) {
+    for received in &e.evidence {
+        world.batch.because(*received);
+    }
+    world.verification.trust_mut().note_evidence(world.batch.index);
+    for shard in e.shards.iter() {
+        let check = world.verification.spot_checks_mut().close(e.job, shard);
+        let agent = check.result.agent;
+        // A witness is an agent whose answer matched.
+        let mut witnesses = check.confirmations().map(|witness| witness.agent);
+        if witnesses.any(|witness| is_credible(world, witness) && is_outsider(world, witness, agent)) {
+            let is_checked = true;
+            set_checked(world, &check.result, is_checked);
+            world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
+        }
+        world.verification.spot_checks_mut().record_witness(&check);
+        add_to_reputation(world, &check);
+    }
+    let confirmed_count = e.shards.count() as i64;
+    let missed_count = 0;
+    world.verification.tally(e.job, confirmed_count, missed_count);
+    try_finish_stage(world, e.job);
+}
+
+/// Counts a confirmed result towards its agent's trust level and holdback, and towards the cluster's error rate.
+fn add_to_reputation(world: &mut World, check: &SpotCheck) {
+    let SignedResult { agent, lease, .. } = check.result;
+    let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
+    if is_independent {
+        world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
+    }
+    let is_wrong = false;
+    world.verification.record_outcome(&check.result, is_wrong);
+    world.verification.trust_mut().record_confirmation(agent, is_independent);
+    trust::sync_lease_limit(world, agent);
+}
+
+/// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
+/// one provider could otherwise release each other's holdback.
+fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    let witness = &world.agents[witness];
+    let agent = &world.agents[agent];
+    witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
+}
+
+fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
+    let LeaseId { job, shard, .. } = result.lease;
+    let stage = (job, world.jobs[job].stage_number_of(shard));
+    world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
+}
+
+/// Closes spot checks that ended without a verdict.
+pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
+    world.verification.trust_mut().note_evidence(world.batch.index);
+    for shard in e.shards.iter() {
+        let check = world.verification.spot_checks_mut().close(e.job, shard);
+        world.batch.because(check.origin);
+        // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
+        // of counting this one as missed.
+        if world.jobs[e.job].is_critical() {
+            world.verification.spot_checks_mut().choose(check.candidate());
+            continue;
+        }
+        let confirmed_count = 0;
+        let missed_count = 1;
+        world.verification.tally(e.job, confirmed_count, missed_count);
+        // If no other agent can check this agent's results, limiting its leases protects no one.
+        if e.reason == AbandonReason::NoAgent {
+            world.verification.trust_mut().double_lease_limit(check.result.agent);
+            trust::sync_lease_limit(world, check.result.agent);
+        }
+    }
+    try_finish_stage(world, e.job);
+}
+
+/// Returns whether a job has to wait for spot checks before it moves on.
+pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
+    let awaits_all = world.jobs[id].submitted.verify != Some(Verify::None);
+    let checks = world.verification.spot_checks();
+    checks.chosen().iter().any(|chosen| chosen.result.lease.job == id && (awaits_all || chosen.is_required))
+        || checks.of_job(id).any(|(_, check)| awaits_all || check.is_required)
+}
+
+/// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
+pub fn try_finish_stage(world: &mut World, id: JobId) {
+    let Some(job) = world.jobs.unfinished(id) else { return };
+    if job.has_tasks() {
+        return world.jobs.conclude(id, world.batch.index);
+    }
+    if !job.is_complete() {
+        return;
+    }
+    world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
+    if is_awaiting_checks(world, id) || world.verification.recalls().doubted_stages(id).next().is_some() {
+        world.jobs.await_verification(id);
+    } else {
+        world.jobs.conclude(id, world.batch.index);
+    }
+}
+
+/// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
+pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
+    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
+        world.working_on(job);
+        if world.jobs[job].result.is_some() {
+            continue;
+        }
+        for Candidate { result, .. } in &results {
+            if is_outsider(world, witness, result.agent) {
+                let is_checked = false;
+                set_checked(world, result, is_checked);
+            }
+        }
+        let room = RECHECKS_MAX.saturating_sub(world.verification.spot_checks().chosen().len());
+        for candidate in results.iter().take(room) {
+            world.verification.spot_checks_mut().choose(*candidate);
+        }
+        let withdrawn_count = results.len() as i64;
+        let missed_count = results.len().saturating_sub(room) as u64;
+        world.verification.tally(job, -withdrawn_count, missed_count);
+        if world.jobs[job].is_complete() && is_awaiting_checks(world, job) {
+            world.jobs.await_verification(job);
+        }
+    }
+}
+
+/// Forgets the samples and checks of results that have been recalled or discarded.
+pub fn forget(world: &mut World, job: JobId, shards: &Runs) {
+    world.verification.spot_checks_mut().forget(job, |shard| shards.contains(shard));
+}

@@ -1,0 +1,219 @@
+//! Comparing the results of a spot check.
+//!
+//! Peers can only raise a doubt. Proving a result wrong takes an anchor and a second agent or, in a cluster without
+//! anchors, three providers.
+
+use super::assign::Eligibility;
+use super::outsiders::{is_credible, is_outsider, provider_of};
+use super::trust;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::jobs::decide::fail;
+use crate::verification::{SignedResult, SpotCheck};
+use crate::world::World;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use forge_event::{
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, LeaseId,
+    ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason,
+};
+
+/// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
+const PROVIDERS_FOR_PROOF: usize = 3;
+
+enum Verdict {
+    /// Another agent has to compute the shard.
+    Open,
+    Confirmed,
+    /// A dispute is settled. Agents with another result are removed if it `is_proven`, and quarantined otherwise.
+    Settled {
+        correct: Digest,
+        is_proven: bool,
+    },
+}
+
+/// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
+fn verdict(world: &World, check: &SpotCheck) -> Verdict {
+    let agreeing_min = world.jobs[check.result.lease.job].agreeing_min();
+    if !check.is_disputed() {
+        // An agent that has been removed or suspended since it was asked confirms nothing.
+        let witnesses = check.results().filter(|result| is_credible(world, result.agent));
+        return if witnesses.count() < agreeing_min { Verdict::Open } else { Verdict::Confirmed };
+    }
+
+    let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
+    for result in check.results() {
+        votes.entry(result.digest).or_default().push(result.agent);
+    }
+    let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents.is_anchor(*id));
+    if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agreeing_min && has_anchor(voters)) {
+        return Verdict::Settled { correct: *correct, is_proven: true };
+    }
+    // Keep the check open while an anchor's result awaits support, or an anchor could still be asked.
+    let eligibility = Eligibility::of(world, check);
+    if votes.values().any(has_anchor) || world.agents.anchors().any(|id| eligibility.allows(id)) {
+        return Verdict::Open;
+    }
+
+    // With no anchor to ask, a result wins if it leads by two votes.
+    let mut ascending_counts: Vec<(usize, Digest)> =
+        votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
+    ascending_counts.sort_unstable();
+    match ascending_counts[..] {
+        [.., (runner_up_votes, _), (leader_votes, correct)]
+            if leader_votes >= agreeing_min.max(runner_up_votes + 2) =>
+        {
+            // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
+            // that no anchor has, and have its accomplices outvote a rival.
+            let providers: BTreeSet<ProviderId> =
+                votes[&correct].iter().filter_map(|id| provider_of(world, *id)).collect();
+            Verdict::Settled {
+                correct,
+                is_proven: !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF,
+            }
+        }
+        _ => Verdict::Open,
+    }
+}
+
+/// Judges the spot checks that got a new answer in this batch.
+pub fn judge_answers(d: &mut Decider<'_>) {
+    let mut confirmed = Vec::new();
+    let answered = d.world.verification.spot_checks().answered().to_vec();
+    for (job, shard) in answered {
+        d.working_on(job);
+        let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
+        match verdict(&d.world, &check) {
+            Verdict::Open => {}
+            Verdict::Confirmed => confirmed.push(check),
+            Verdict::Settled { correct, is_proven } => {
+                // Emit the pending confirmations first, because settling a dispute may remove an agent and recall
+                // results that these checks refer to.
+                confirm(d, core::mem::take(&mut confirmed));
+                settle(d, &check, correct, is_proven);
+            }
+        }
+    }
+    confirm(d, confirmed);
+}
+
+/// Returns the events that received some results, in ascending order and without duplicates.
+fn evidence<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<EventIndex> {
+    results.into_iter().map(|result| result.received).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Confirms results, with one event per job and attempt number.
+fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
+    let job_and_attempt = |check: &SpotCheck| (check.result.lease.job, check.result.lease.attempt);
+    checks.sort_unstable_by_key(|check| (job_and_attempt(check), check.result.lease.shard));
+    checks.dedup_by_key(|check| check.result.lease);
+    for alike in checks.chunk_by(|a, b| job_and_attempt(a) == job_and_attempt(b)) {
+        let (job, attempt) = job_and_attempt(&alike[0]);
+        let shards = Runs::ascending(alike.iter().map(|check| check.result.lease.shard));
+        d.emit(ShardVerified {
+            job,
+            attempt,
+            shards,
+            evidence: evidence(alike.iter().flat_map(|check| check.confirmations())),
+        });
+        for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
+            trust::promote(d, agent);
+        }
+    }
+}
+
+/// Ends a dispute in favour of the `correct` result, and closes the check.
+fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
+    let LeaseId { job, shard, .. } = check.result.lease;
+    demote_losers(d, check, correct, is_proven);
+    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
+    if d.world.verification.spot_checks().get(job, shard).is_none() {
+        return;
+    }
+    let is_valid_witness =
+        |witness: &SignedResult| !check.is_required || is_outsider(&d.world, witness.agent, check.result.agent);
+    if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
+        confirm(d, alloc::vec![check.clone()]);
+    } else {
+        // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
+        // anchor's that nobody has matched, or its agent was removed earlier, so this verdict recalled nothing.
+        d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+    }
+}
+
+/// Removes or quarantines the agents whose result for a shard of a built-in kind is not the `correct` one.
+fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_proven: bool) {
+    let LeaseId { job, shard, .. } = check.result.lease;
+    let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
+        check.results().partition(|result| result.digest == correct);
+    let by_anchor = right.iter().any(|result| d.world.agents[result.agent].anchor);
+    // Builds with the same name may still differ in their libraries, so a differing result of such a kind proves
+    // nothing.
+    let is_reproducible = d.world.jobs[job].is_reproducible();
+    for &SignedResult { agent, received, .. } in wrong {
+        if d.world.verification.trust().is_removed(agent) {
+            continue;
+        }
+        if is_proven && is_reproducible {
+            let strike = d.world.verification.trust().strikes(d.world.agents[agent].provider) + 1;
+            d.emit(AgentProvenWrong {
+                agent,
+                job,
+                shard,
+                result: received,
+                against: evidence(right.iter().copied()),
+                strike,
+            });
+            d.emit(AgentRemoved { agent, reason: TrustReason::ProvenWrong });
+            // The provider's other agents are suspected only if an anchor supplied the proof. Otherwise three colluding
+            // providers could get rid of all their rivals.
+            if by_anchor {
+                trust::suspect_siblings(d, agent, strike);
+            }
+        } else {
+            let reason = if by_anchor && is_reproducible { TrustReason::Refuted } else { TrustReason::Outvoted };
+            d.emit(AgentQuarantined { agent, reason });
+        }
+    }
+}
+
+/// Abandons a check that no further agent can carry out.
+///
+/// A dispute is settled in favour of an anchor or, in a required check, of a majority of providers. Failing that, every
+/// agent in it is quarantined.
+pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
+    let is_disputed = check.is_disputed();
+    let is_proven = false;
+    if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
+        return settle(d, check, anchor.digest, is_proven);
+    }
+    let world = &*d.world;
+    let LeaseId { job, shard, .. } = check.result.lease;
+    let majority_count = world.jobs[job].agreeing_min().max(check.results().count() / 2 + 1);
+    let has_majority = |result: &&SignedResult| {
+        check.results().filter(|other| other.digest == result.digest).count() >= majority_count
+    };
+    if is_disputed
+        && check.is_required
+        && let Some(majority) = check.results().find(has_majority)
+    {
+        return settle(d, check, majority.digest, is_proven);
+    }
+    // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
+    // Otherwise a single provider could fail a job just by staying silent.
+    let is_irreproducible = reason == AbandonReason::Unanswered
+        && check
+            .asked
+            .iter()
+            .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
+    let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
+    d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
+    if is_fatal {
+        fail(d, job, Failure::Unconfirmed);
+    }
+    for &SignedResult { agent, .. } in check.results() {
+        if is_disputed && !d.world.verification.trust().is_removed(agent) {
+            d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
+        }
+    }
+}

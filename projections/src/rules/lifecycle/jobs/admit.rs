@@ -1,0 +1,477 @@
+//! Admission of jobs, of changes to them, and of their effects.
+//!
+//! A job that could not run soon is rejected at submission, rather than accepted and failed later.
+
+use crate::adapter::{Adapter, Adapters, Reproducibility};
+use crate::jobs::{Job, ProjectLoad};
+use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
+use crate::remedy::Remedy;
+use crate::rules::base::obstacle::check_schedulable;
+use crate::rules::lifecycle::results::admit::check_inline;
+use crate::rules::tasks;
+use crate::verification::providers_needed;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use forge_contract::limits::QUORUM_COPIES_MAX;
+use forge_event::limits::{
+    CPUS_MAX, INLINE_BYTES_MAX, INPUT_PATH_BYTES_MAX, JOB_SHARDS_MAX, LABELS_MAX, NAME_BYTES_MAX, WORDS_MAX,
+};
+use forge_event::{
+    Diagnostic, Digest, EffectFailed, EffectFailure, EffectId, EffectStarted, JobChange, JobChanged, JobId, JobLimit,
+    JobReduced, JobSubmitted, ProjectId, RequestOrigin, Run, StagePlanned, Timestamp, UserId, Verify, limits,
+};
+
+/// The number of unfinished jobs that every project may have. It may have more while fewer than this are waiting for a
+/// plan.
+pub const UNFINISHED_JOBS_MIN: u64 = 100;
+/// The number of unfinished jobs that every user may have, whatever their colleagues have submitted.
+const USER_UNFINISHED_JOBS_MIN: usize = 20;
+/// Beyond [`UNFINISHED_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on
+/// their number rather than their length, because the number determines the hub's own load.
+pub const REMAINING_SHARDS_MAX: u64 = 200_000;
+/// Maximum number of stages of a job, not counting discarded ones.
+const STAGES_MAX: usize = 1024;
+
+/// Checks whether a job may be submitted.
+pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    if let Some(name) = &e.name {
+        check_name("/name", name)?;
+    }
+    let user = world.tenants.user_of(by.and_then(|by| by.key));
+    if let Some(group) = &e.group {
+        check_name("/group", &group.name)?;
+        let is_own = user == Some(group.owner);
+        ensure(is_own, || Rejection::out_of_range("/group", "belongs to another user"))?;
+    }
+    check_label_count(e.labels.len())?;
+    ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("labels must be sorted and unique"))?;
+    for (name, value) in &e.labels {
+        check_label(name, value)?;
+    }
+    let is_valid = |names: &[String]| names.len() <= WORDS_MAX && names.iter().all(|name| name.len() <= NAME_BYTES_MAX);
+    ensure(is_valid(&e.requirements.regions) && is_valid(&e.requirements.software), || {
+        Rejection::out_of_range(
+            "/requirements",
+            "may list at most 64 regions and 64 software names, of up to 255 bytes each",
+        )
+    })?;
+    ensure(e.requirements.cpus <= CPUS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
+    let path_bytes: usize = e.input_paths.iter().map(String::len).sum();
+    ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || Rejection::internal("too many input paths"))?;
+    check_priority(e.priority)?;
+    ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("limits must be sorted and unique"))?;
+    for (limit, amount) in &e.limits.0 {
+        check_limit(*limit, *amount)?;
+    }
+    check_verify(e.verify)?;
+
+    let adapter = adapters.adapter(&e.kind, e.adapter_version).ok_or_else(|| {
+        Rejection::invalid(
+            "/kind",
+            "unknown_kind",
+            format!("the leader does not support version {} of kind `{}`", e.adapter_version, e.kind),
+        )
+    })?;
+    check_spec(adapter, &e.spec, &e.inputs, e.shard_cells)?;
+    ensure(!e.is_open || adapter.tasks().is_some(), || {
+        Rejection::out_of_range("/open", "only a new job with tasks can be open")
+    })?;
+
+    super::dependencies::admit(world, user, e, adapter)?;
+    check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
+    tasks::reuse::admit(e, adapter)?;
+    ensure(e.recheck.is_none(), || Rejection::internal("only an imported job can be a recheck"))?;
+    check_verifiable(world, e, adapters)?;
+    let accumulator_bytes = adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec));
+    check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
+    let demand = world.demand_of(e, adapter);
+    crate::rules::consent::require_self(world, by, demand.in_place().map(|folder| folder.user))?;
+    check_schedulable(world, &demand, e.allow_wait)
+}
+
+/// Checks that a spec is valid and in canonical form, and refers to exactly these `inputs`.
+fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
+    ensure(spec.len() <= INLINE_BYTES_MAX, || {
+        Rejection::invalid("/spec", "too_large_inline", "the spec exceeds 64 KiB")
+    })?;
+    let parsed = serde_json::from_slice(spec)
+        .map_err(|_| Rejection::invalid("/spec", "invalid_request", "the spec is not valid JSON"))?;
+    let checked = adapter.check_spec(&parsed, shard_cells);
+    let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
+    ensure(checked.spec == spec && checked.inputs == inputs, || {
+        Rejection::internal("the spec is not in canonical form")
+    })
+}
+
+fn check_label_count(count: usize) -> Admitted {
+    ensure(count <= LABELS_MAX, || Rejection::out_of_range("/labels", "a job can have at most 64 labels"))
+}
+
+fn check_label(name: &str, value: &str) -> Admitted {
+    ensure(!name.is_empty() && name.len().max(value.len()) <= NAME_BYTES_MAX, || {
+        Rejection::out_of_range(
+            "/labels",
+            "a label needs a name, and its name and value must be at most 255 bytes long",
+        )
+    })
+}
+
+fn check_priority(priority: u8) -> Admitted {
+    ensure(priority <= 9, || Rejection::out_of_range("/priority", "must be between 0 and 9"))
+}
+
+fn check_limit(limit: JobLimit, amount: u128) -> Admitted {
+    let (min, max) = limit.range().into_inner();
+    ensure((min..=max).contains(&amount), || {
+        Rejection::out_of_range(&format!("/limits/{limit}"), format!("must be between {min} and {max}"))
+    })
+}
+
+/// Checks that a job has not already exceeded a new limit.
+fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -> Admitted {
+    let detail = match limit {
+        // Compare the new limit with the charges as well as with the reservation, because the reservation no longer
+        // includes what the job paid for discarded stages.
+        JobLimit::MaxCredits if job.hold.is_some_and(|hold| hold.amount.0 > amount) || job.charged > amount => {
+            "is less than the credits already reserved for the job"
+        }
+        JobLimit::Deadline if amount <= u128::from(at.since(job.created_at).0) => {
+            "counts from the job's submission, and would already have passed"
+        }
+        _ => return Ok(()),
+    };
+    Err(Rejection::out_of_range(&format!("/limits/{limit}"), detail))
+}
+
+/// Checks that the parameters of a verification mode are in range.
+fn check_verify(verify: Option<Verify>) -> Admitted {
+    match verify {
+        Some(Verify::Redundant { percent }) => ensure((1..=100).contains(&percent), || {
+            Rejection::out_of_range("/verify/percent", "must be between 1 and 100")
+        }),
+        Some(Verify::Quorum { agree }) => ensure((2..=QUORUM_COPIES_MAX).contains(&agree), || {
+            Rejection::out_of_range("/verify/copies", "a quorum needs 2 to 9 providers")
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that every blob that a submission's spec refers to `exists`.
+///
+/// # Errors
+/// One fault per missing blob, at the field that refers to it.
+pub fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted {
+    let mut faults = Vec::new();
+    for digest in e.inputs.iter().filter(|digest| !exists(digest)) {
+        let spec = serde_json::from_slice(&e.spec).unwrap_or_default();
+        let pointer = pointer_to(&spec, &digest.to_string()).unwrap_or_default();
+        faults.push(FieldFault {
+            pointer: format!("/spec{pointer}"),
+            code: "blob_missing".into(),
+            detail: format!("blob {digest} does not exist in this project"),
+            fix: None,
+        });
+    }
+    ensure(faults.is_empty(), || Rejection::BadReference(faults, Remedy::UploadBlob))
+}
+
+/// Returns the JSON pointer of the first string that equals `wanted`.
+fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
+    // RFC 6901 escapes `~` and `/` in keys.
+    let search_child = |key: &str, value| {
+        pointer_to(value, wanted).map(|rest| format!("/{}{rest}", key.replace('~', "~0").replace('/', "~1")))
+    };
+    match value {
+        serde_json::Value::String(found) if found == wanted => Some(String::new()),
+        serde_json::Value::Array(items) => {
+            items.iter().enumerate().find_map(|(index, item)| search_child(&index.to_string(), item))
+        }
+        serde_json::Value::Object(fields) => fields.iter().find_map(|(key, item)| search_child(key, item)),
+        _ => None,
+    }
+}
+
+/// Checks that the connected agents and running pools can verify a job in the way that its client asks for.
+///
+/// # Errors
+/// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
+pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
+    let Some(adapter) = adapters.adapter(&e.kind, e.adapter_version) else { return Ok(()) };
+    if matches!(e.verify, None | Some(Verify::None)) {
+        return Ok(());
+    }
+    let policy = adapter.policy(&e.spec);
+    if let Some(tasks) = adapter.tasks() {
+        let obstacle =
+            if e.is_open { Some("tasks that are added while it runs") } else { tasks.unrepeatable_option(&e.spec) };
+        if let Some(obstacle) = obstacle {
+            let detail = format!("a job with {obstacle} cannot be verified; leave out one or the other");
+            return Err(Rejection::out_of_range("/verify", detail));
+        }
+        if e.allow_wait {
+            return Ok(());
+        }
+        let demand = world.demand_of(e, adapter);
+        // A job that no agent can run at all is rejected for that reason.
+        let has_one_machine =
+            world.agents_for(&demand).take(2).count() == 1 && world.pools_for(&demand).next().is_none();
+        ensure(!has_one_machine, || {
+            Rejection::Invalid(alloc::vec![FieldFault {
+                pointer: "/verify".into(),
+                code: "out_of_range".into(),
+                detail: "verification needs a second machine, but only one connected agent can run the job".into(),
+                fix: Some("connect another agent, set `allow_wait`, or leave out `verify`".into()),
+            }])
+        })?;
+    }
+    let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
+    ensure(is_reproducible || !matches!(e.verify, Some(Verify::Quorum { .. })), || {
+        Rejection::out_of_range(
+            "/verify/mode",
+            "results of this kind can differ between honest agents; use `standard`, `redundant` or `critical`",
+        )
+    })?;
+    let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
+    let mut providers = BTreeSet::new();
+    let demand = world.demand_of(e, adapter);
+    let agents = world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand));
+    let pools = world.pools_for(&demand).filter(|pool| pool.is_live());
+    for provider in agents.map(|id| world.agents[id].provider).chain(pools.map(|pool| pool.provider)) {
+        providers.insert(provider);
+        if providers.len() >= usize::from(needed) {
+            return Ok(());
+        }
+    }
+    // A new team hub has one provider. The modes that ask for no particular number of providers let its agents check
+    // each other, and `redundant` at 100% is the one that still checks every result.
+    let fix = if providers.len() == 1 {
+        "use the mode `redundant` at 100 percent (`redundant:100`), in which agents of one provider check each other, \
+         or connect agents from another provider"
+    } else {
+        "connect agents from another provider, or leave out `verify`"
+    };
+    Err(Rejection::Invalid(alloc::vec![FieldFault {
+        pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/mode" }.into(),
+        code: "out_of_range".into(),
+        detail: format!(
+            "this verification needs matching agents from {needed} providers, but those connected are from {}",
+            providers.len()
+        ),
+        fix: Some(fix.into()),
+    }]))
+}
+
+/// Checks that a project may submit another job, whose first accumulator is expected to take `accumulator_bytes`.
+///
+/// A job that `may_wait` needs neither credits nor memory yet.
+///
+/// # Errors
+/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would
+/// not help.
+pub fn check_project_limits(
+    world: &World,
+    id: ProjectId,
+    user: Option<UserId>,
+    accumulator_bytes: u64,
+    may_wait: bool,
+) -> Admitted {
+    let project = world.tenants.require(id)?;
+    let load = world.jobs.load(id);
+    let ProjectLoad { unfinished_count, unplanned_count, remaining_count, .. } = load;
+    let name = &project.name;
+    let too_many = |detail| Err(Rejection::TooManyJobs { detail });
+    let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
+
+    // A backlog stops only those users who have many unfinished jobs themselves.
+    let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
+    let newest_first = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
+    let mut own_unfinished =
+        newest_first.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
+    if unfinished_count >= UNFINISHED_JOBS_MIN
+        && is_backlogged
+        && own_unfinished.nth(USER_UNFINISHED_JOBS_MIN - 1).is_some()
+    {
+        return too_many(format!(
+            "project `{name}` has {unfinished_count} unfinished jobs, with {remaining_count} shards remaining and \
+             {unplanned_count} jobs not yet planned; retry when some have finished"
+        ));
+    }
+    if let Some(limit) = project.quota.submissions_per_minute
+        && project.submissions_this_minute(world.at) >= limit
+    {
+        return too_many(format!(
+            "project `{name}` is limited to {limit} submissions per minute; retry in the next minute"
+        ));
+    }
+    if may_wait {
+        return Ok(());
+    }
+    if let Some(limit) = project.quota.credits_per_day
+        && project.spent_today(world.at) >= limit
+    {
+        return over_quota(format!(
+            "project `{name}` has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
+        ));
+    }
+    let quota = project.accumulator_bytes_max();
+    let in_use = load.accumulator_bytes + load.expected_accumulator_bytes;
+    let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
+    if accumulator_bytes > quota {
+        return over_quota(format!("{}, which exceeds the quota of project `{name}` ({quota} bytes)", needs()));
+    }
+    if in_use + accumulator_bytes > quota {
+        return too_many(format!(
+            "{}, but other jobs have reserved {in_use} of the {quota} bytes of project `{name}`; retry when one has finished",
+            needs()
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the job that a client wants to act on, if it is unfinished. `action` describes the request in the error.
+///
+/// # Errors
+/// If the request cannot see the job, or the job has finished.
+pub fn unfinished_job<'w>(
+    world: &'w World,
+    by: Option<&RequestOrigin>,
+    id: JobId,
+    action: &str,
+) -> Result<&'w Job, Rejection> {
+    let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
+    let job = job.ok_or_else(|| Rejection::not_found(id))?;
+    job.require_unfinished(action)?;
+    Ok(job)
+}
+
+/// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
+/// the fact reads them from disk.
+pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
+    let missing = || Rejection::not_found(e.job);
+    world.tenants.require_access(by, e.project).map_err(|_| missing())?;
+    let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
+    ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
+    let Some(job) = world.jobs.get(e.job) else {
+        ensure(world.jobs.may_be_retired(e.job) && e.changes.iter().all(JobChange::is_descriptive), missing)?;
+        return check_description(&[], &e.changes);
+    };
+    ensure(job.project() == e.project, missing)?;
+    check_changes(job, &e.changes, at)?;
+    // A change without an origin comes from the hub itself, which is closing an idle job.
+    let may_time_out = job.accepts_tasks() && job.idle_timeout().is_some();
+    ensure(by.is_some() || may_time_out, || Rejection::internal("the hub closes only jobs with an idle timeout"))
+}
+
+/// Checks changes to a job, which may be one that was read from disk.
+///
+/// # Errors
+/// If a value is invalid, or if the job has finished and more than its name and labels would change.
+pub fn check_changes(job: &Job, changes: &[JobChange], at: Timestamp) -> Admitted {
+    for change in changes.iter().filter(|change| !change.is_descriptive()) {
+        job.require_unfinished("change the job")?;
+        match change {
+            JobChange::TimeLimit(limit) => tasks::time_limit::check(job, *limit)?,
+            JobChange::Priority(priority) => check_priority(*priority)?,
+            JobChange::Limit(limit, Some(amount)) => {
+                check_limit(*limit, *amount)?;
+                check_not_exceeded(job, *limit, *amount, at)?;
+            }
+            _ => {}
+        }
+    }
+    check_description(&job.submitted.labels, changes)
+}
+
+/// Checks the new name and labels of a job that has `labels` so far.
+fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admitted {
+    let mut label_count = labels.len();
+    for change in changes {
+        match change {
+            JobChange::Name(Some(name)) => check_name("/name", name)?,
+            JobChange::Label(name, value) => {
+                check_label(name, value.as_deref().unwrap_or_default())?;
+                // A change drops any existing label of that name, and adds one if it has a value.
+                if value.is_some() {
+                    label_count += 1;
+                }
+                label_count -= labels.iter().filter(|(existing, _)| existing == name).count();
+            }
+            _ => {}
+        }
+    }
+    check_label_count(label_count)
+}
+
+/// Checks that an effect is due, and that its node is a member of the cluster.
+pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
+    let is_due = world.jobs.effect_due(e.effect.job(), &world.cluster) == Some((e.effect, e.try_number));
+    ensure(is_due, || Rejection::EffectNotCurrent(e.effect))?;
+    world.cluster.require_member(e.node).map(drop)
+}
+
+/// Returns the job of an effect, if this try of the effect may deliver its outcome.
+fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Job, Rejection> {
+    let job = world.jobs.get(effect.job()).ok_or(Rejection::EffectNotCurrent(effect))?;
+    let current = if job.needs_start_of(effect) {
+        job.running.map(|running| (running.effect, running.try_number))
+    } else {
+        world.jobs.effect_due(effect.job(), &world.cluster)
+    };
+    ensure(current == Some((effect, try_number)), || Rejection::EffectNotCurrent(effect))?;
+    Ok(job)
+}
+
+/// Checks the report of a failed effect.
+pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
+    let is_bounded = match &e.failure {
+        EffectFailure::Reported(Diagnostic { text, .. }) => text.len() <= limits::ATTEMPT_LOG_BYTES_MAX,
+        EffectFailure::WrongOutput(suspects) => suspects.is_canonical(),
+        EffectFailure::Memory { pointer, .. } => pointer.len() <= NAME_BYTES_MAX,
+        _ => true,
+    };
+    ensure(is_bounded, || Rejection::internal("the diagnostic is too long"))?;
+    match e.effect {
+        EffectId::Check { job } => world.jobs.unfinished(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
+        _ => running_effect(world, e.effect, e.try_number).map(drop),
+    }
+}
+
+/// Checks that a plan comes from the job's running effect and is within the limits.
+pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
+    let job = running_effect(world, EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
+    ensure(job.valid_stages().count() < STAGES_MAX && e.stage < u16::MAX - 1, || {
+        Rejection::internal("the job has too many stages")
+    })?;
+    let Run { first, last } = e.shards;
+    ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
+        Rejection::internal("a stage's shards must follow those of the previous stage")
+    })?;
+    let last_reused = job.reused.tasks.0.last();
+    ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
+        Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
+    })?;
+    ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
+        Rejection::invalid("/spec", "too_large_inline", "the plan exceeds 64 KiB")
+    })
+}
+
+/// Checks that a result document comes from the job's running effect and is well-formed.
+pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
+    let job = running_effect(world, EffectId::Reduce { job: e.job }, e.try_number)?;
+    if e.document.is_some() {
+        ensure(e.summary.is_none(), || Rejection::internal("an inline document has no separate summary"))?;
+        return check_inline(e.document.as_deref(), &e.digest, e.bytes);
+    }
+    let blobs = world.tenants.blobs();
+    let has_size = blobs.get(job.project(), &e.digest).is_some_and(|blob| blob.bytes == e.bytes);
+    ensure(has_size && blobs.is_output_of(job.project(), &e.digest, e.job), || {
+        Rejection::internal("a document that is not inline must be one of the job's outputs")
+    })?;
+    ensure(e.summary.as_ref().is_none_or(|summary| summary.len() <= INLINE_BYTES_MAX), || {
+        Rejection::internal("the summary is too long")
+    })
+}

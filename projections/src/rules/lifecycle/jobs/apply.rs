@@ -1,0 +1,244 @@
+//! How the events of a job's life cycle affect the subsystems.
+
+use super::funding;
+use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
+use crate::jobs::{JobState, Progress, Stage};
+use crate::rules::builtin::spot_checks;
+use crate::rules::tasks::{time_limit, witnesses};
+use crate::verification::{ordered_checks_percent, quoted_checks_percent};
+use crate::world::{Relabelling, RetiredChange, World};
+use alloc::collections::BTreeSet;
+use forge_event::{
+    AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
+    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
+};
+
+/// Adds a submitted job to the state.
+pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
+    let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
+    let price_version = world.ledger.prices().map_or(0, |table| table.version);
+    let input_names =
+        e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
+    world.jobs.submit(e, input_names, by.copied().unwrap_or_default(), adapter, price_version, world.now());
+    world.tenants.count_submission(e.project, world.at);
+    let id = JobId::from_event(world.batch.index);
+    let blobs = world.tenants.blobs_mut();
+    blobs.hold_inputs(e.project, id, &e.inputs);
+    blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
+}
+
+/// Applies a client's changes to a job, which may have retired.
+pub fn changed(world: &mut World, e: &JobChanged) {
+    let Some(job) = world.jobs.get(e.job) else {
+        let relabelling =
+            Relabelling { job: e.job, changes: e.changes[..].into(), index: world.batch.index, at: world.at };
+        return world.batch.retired_changes.push(RetiredChange::Relabel(relabelling));
+    };
+    let was_open = job.accepts_tasks();
+    for change in &e.changes {
+        if let JobChange::TimeLimit(limit) = change {
+            time_limit::extend_leases(world, e.job, *limit);
+        }
+    }
+    world.jobs.change(e, world.batch.index);
+    if world.jobs[e.job].ended.is_some() {
+        return;
+    }
+    // If the change has closed the job and all of its tasks have finished, it can end now.
+    if was_open {
+        world.jobs.conclude(e.job, world.batch.index);
+    }
+    world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
+}
+
+/// Ends a failed effect, and queues the failure of its job.
+pub fn effect_failed(world: &mut World, e: &EffectFailed) {
+    let job = e.effect.job();
+    world.jobs.end_effect(job);
+    let failure = Failure::Effect(e.effect, e.failure.clone());
+    world.jobs.request_failure(job, failure, world.batch.index);
+}
+
+/// Adds a planned stage to its job.
+pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
+    let job = &world.jobs[e.job];
+    let adapter = job.adapter(adapters);
+    let spec = &job.submitted.spec;
+    let project = job.project();
+    let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
+    let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
+    let mut demand = world.demand_of(&job.submitted, adapter);
+    demand.required.software.extend_from_slice(job.builds());
+    let reliance = Reliance::of(adapter, spec, &plan);
+    let verify = job.submitted.verify;
+    let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
+    let needs = if let Some(tasks) = adapter.tasks() {
+        tasks.needs(&e.plan_body)
+    } else {
+        // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as
+        // the estimate of what an agent has to download.
+        let inputs = &job.submitted.inputs;
+        let blobs = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest));
+        let mean_bytes = blobs.map(|blob| blob.bytes).sum::<u64>().checked_div(inputs.len() as u64);
+        let typical_input = mean_bytes.map(|bytes| (crate::digest::digest_of(inputs), bytes));
+        TaskNeeds { inputs: Inputs::new(typical_input, alloc::vec::Vec::new()), ..TaskNeeds::default() }
+    };
+    let stage = Stage {
+        shards: e.shards,
+        plan_body: e.plan_body[..].into(),
+        planned: world.batch.index,
+        last: e.last,
+        discarded: false,
+        accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
+        needs: needs.into(),
+        added: None,
+        submitter: job.by.key,
+        reliance,
+        // Anchors are trusted, so with no other agents the price includes only the checks that the client ordered.
+        checks_percent: if has_only_anchors {
+            ordered_checks_percent(verify)
+        } else {
+            quoted_checks_percent(verify, reliance)
+        },
+        shard_cost_ns,
+        demand: demand.for_stage(adapter.shard_resources(spec, &plan), shard_cost_ns).into(),
+    };
+    world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
+    world.jobs.add_stage(e.job, stage);
+    world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
+    world.verification.recalls_mut().clear_shards(e.job);
+    // The job may now be first in its project's queue for credits.
+    funding::refresh(world, project);
+}
+
+/// Hands an admitted job's first stage to the scheduler.
+pub fn admitted(world: &mut World, e: &JobAdmitted) {
+    let now = world.now();
+    world.jobs.admit(e.job, now);
+    let job = &world.jobs[e.job];
+    world.scheduler.add_job(e.job, job, world.tenants.user_of(job.by.key).unwrap_or_default());
+    let (_, stage) = job.current_stage();
+    world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
+    world.batch.because(stage.planned);
+    if job.task_verification().is_some() {
+        witnesses::choose_independence(world, e.job);
+    }
+    // All of the job's tasks may have been reused, in which case the job is already complete.
+    spot_checks::try_finish_stage(world, e.job);
+}
+
+/// Records the progress of a job's shards, and keeps its project within its quota of running shards.
+pub fn advance(world: &mut World, id: JobId, progress: Progress, count: u64) {
+    world.jobs.advance(id, progress, count);
+    enforce_shard_quota(world, world.jobs[id].project());
+}
+
+/// Throttles a project while it is at its quota of running shards.
+pub fn enforce_shard_quota(world: &mut World, project: ProjectId) {
+    world.scheduler.set_throttled(project, startable_shards(world, project) == 0);
+}
+
+/// Returns how many more shards a project's quota lets it start.
+pub fn startable_shards(world: &World, project: ProjectId) -> u64 {
+    let Some(max) = world.tenants[project].quota.shards else { return u64::MAX };
+    max.saturating_sub(world.jobs.load(project).started_count)
+}
+
+/// Extends a job's evidence chain with the current event.
+pub fn add_evidence(world: &mut World, id: JobId) {
+    let evidence = world.batch.digest_after(&world.jobs[id].evidence);
+    world.jobs.set_evidence(id, evidence);
+}
+
+/// Records a job's result document, and the agents whose unchecked results went into it.
+pub fn reduced(world: &mut World, e: &JobReduced) {
+    let stages = world.jobs[e.job].valid_stages();
+    let accumulators = world.aggregation.accumulators();
+    let unchecked_agents: BTreeSet<AgentId> =
+        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
+    world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
+}
+
+/// Finishes a job that has succeeded.
+pub fn succeeded(world: &mut World, e: &JobSucceeded) {
+    let job = &world.jobs[e.job];
+    let accumulators = world.aggregation.accumulators();
+    let machines = world.scheduler.track_records().contributors(e.job);
+    let mut providers: BTreeSet<ProviderId> = machines.map(|agent| world.agents[agent].provider).collect();
+    let mut is_unconfirmed = false;
+    for (number, stage) in job.valid_stages() {
+        for agent in accumulators.contributors((e.job, number)) {
+            if !world.verification.trust().is_removed(agent) {
+                providers.insert(world.agents[agent].provider);
+            }
+        }
+        // The job is unconfirmed if a stage that needs confirmation has an unchecked result from an agent that is not
+        // an anchor.
+        if !is_unconfirmed && job.is_decisive(stage.shards.first) {
+            is_unconfirmed = accumulators.unchecked_agents((e.job, number)).any(|agent| !world.agents[agent].anchor);
+        }
+    }
+    world.verification.job_succeeded(e.job, job, providers.len() as u32, is_unconfirmed);
+    world.batch.because(job.result.as_ref().map(|result| result.reduced));
+    finish(world, e.job, JobState::Succeeded, None);
+}
+
+/// Finishes a job that has failed.
+pub fn failed(world: &mut World, e: &JobFailed) {
+    // Find the event that caused the failure. Only state that is built by applying events is used, so a follower, which
+    // makes no decisions, reports the same cause as the leader.
+    let pending = world.jobs.pending_failures().iter().find(|pending| pending.job == e.job);
+    let attempt_end = world.scheduler.last_requeue_cause(e.job);
+    let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
+        Failure::Deadline(_) => None,
+        Failure::Unconfirmed | Failure::NotReproducible(_) => Some(world.jobs[e.job].updated),
+        Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(attempt_end),
+        Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
+        Failure::Credits { .. }
+        | Failure::NoPrice(_)
+        | Failure::TaskTooLarge(..)
+        | Failure::AccumulatorQuota { .. } => world.jobs[e.job].stages.last().map(|stage| stage.planned),
+        _ => attempt_end,
+    });
+    world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
+    finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));
+}
+
+/// Finishes a job that was cancelled.
+pub fn cancelled(world: &mut World, e: &JobCancelled) {
+    let removal = world.tenants.users_mut().remove_orphan(e.job);
+    let request = world.jobs.cancel_requests().iter().find(|(_, request)| request.job == e.job);
+    // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
+    let requested = request.map(|(index, _)| *index);
+    world.batch.because(requested.or(removal).or(world.jobs.tasks_failed_at(e.job)));
+    finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
+}
+
+/// Frees everything that a job holds except its leases and its escrow, which later decisions release.
+fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
+    let project = world.jobs[id].project();
+    world.tenants.users_mut().remove_orphan(id);
+    let is_verified =
+        matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_))) && world.jobs[id].is_complete();
+    if error.is_some() {
+        world.verification.remove_job(id);
+    }
+    world.jobs.finish(id, state, error, world.now());
+    if world.jobs[id].task_verification().is_some() {
+        world.jobs.end_verification(id, is_verified);
+    }
+    if world.jobs[id].has_tasks() && !world.jobs[id].withholds_results() {
+        world.jobs.set_contributors(id, world.scheduler.track_records().contributors(id).collect());
+    }
+    for (stage, _) in world.jobs[id].valid_stages() {
+        world.aggregation.accumulators_mut().remove_stage(project, (id, stage));
+    }
+    world.aggregation.partial_shards_mut().remove_job(id);
+    world.ledger.remove_job(id);
+    let keeps_outputs = state == JobState::Succeeded || world.jobs[id].has_tasks();
+    world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
+    world.scheduler.remove_job(id);
+    crate::rules::base::agents::job_finished(world, id);
+    enforce_shard_quota(world, project);
+    funding::refresh(world, project);
+}

@@ -1,0 +1,129 @@
+//! Decisions that admit jobs and finish them.
+
+use super::funding::{may_wait, reservation};
+use crate::rules::base::decider::Decider;
+use crate::rules::base::obstacle::too_large_task;
+use crate::rules::base::payments::release_escrow;
+use crate::rules::builtin::doubts;
+use forge_event::{
+    CreditReserved, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobFailed, JobId,
+    JobSucceeded,
+};
+
+/// Finishes the jobs whose result documents arrived in this batch.
+pub fn successes(d: &mut Decider<'_>) {
+    let reduced = d.world.jobs.newly_reduced().to_vec();
+    for id in reduced {
+        d.working_on(id);
+        let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
+            continue;
+        };
+        // A job that requires every result to be confirmed fails if some confirmations by a discredited agent could not
+        // be repeated.
+        if job.is_critical() && d.world.verification.of_job(id).missed_count > 0 {
+            fail(d, id, Failure::Unconfirmed);
+            continue;
+        }
+        // The number of results that passed only the hub's structural checks, without a confirmation.
+        let confirmed_count = match job.task_verification() {
+            Some(_) => job.confirmed_task_count(),
+            None => d.world.verification.of_job(id).confirmed_count,
+        };
+        let structural = job.shard_count.saturating_sub(confirmed_count);
+        let digest = result.digest;
+        let bytes = result.bytes;
+        let evidence = job.evidence;
+        d.emit(JobSucceeded { job: id, digest, bytes, structural, evidence });
+        release_escrow(d, id);
+    }
+}
+
+/// Cancels the jobs whose clients requested it in this batch.
+pub fn cancellations(d: &mut Decider<'_>) {
+    let requests = d.world.jobs.cancel_requests().to_vec();
+    for (_, JobCancelRequested { job, reason }) in requests {
+        d.working_on(job);
+        if d.world.jobs.unfinished(job).is_some() {
+            d.emit(JobCancelled { job, reason });
+            release_escrow(d, job);
+        }
+    }
+}
+
+/// Fails the jobs whose effect failed, or that triggered a bug in the rules.
+pub fn failures(d: &mut Decider<'_>) {
+    let pending_failures = d.world.jobs.pending_failures().to_vec();
+    for pending in pending_failures {
+        d.working_on(pending.job);
+        fail_unless_misled(d, pending.job, pending.failure);
+    }
+}
+
+/// Fails the jobs whose deadline has passed.
+pub fn missed_deadlines(d: &mut Decider<'_>) {
+    while let Some((_, job)) =
+        d.world.jobs.next_deadline(d.world.cluster.timeline()).filter(|(deadline, _)| *deadline <= d.world.at)
+        && !d.is_full()
+    {
+        d.working_on(job);
+        let limit_ms = d.world.jobs[job].submitted.limits.deadline_ms().unwrap_or(0);
+        fail(d, job, Failure::Deadline(DurationMs(limit_ms)));
+    }
+}
+
+/// Fails a job unless a wrong result may have caused the failure.
+pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
+    if !doubts::investigate(d, job, &failure) {
+        fail(d, job, failure);
+    }
+}
+
+/// Fails a job unless it has already finished.
+pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
+    if d.world.jobs.unfinished(job).is_some() {
+        d.emit(JobFailed { job, failure: failure.into() });
+        release_escrow(d, job);
+    }
+}
+
+/// Funds the stages that were planned in this batch.
+pub fn admissions(d: &mut Decider<'_>) {
+    let planned = d.world.jobs.newly_planned().to_vec();
+    for id in planned {
+        d.working_on(id);
+        let Some(job) = d.world.jobs.unfinished(id) else { continue };
+        if let Some(failure) = too_large_task(&d.world, job, job.current_stage().1) {
+            fail(d, id, failure);
+            continue;
+        }
+        match reservation(&d.world, id) {
+            Ok(amount) => fund(d, id, amount),
+            // `fund_waiting` comes back to the job.
+            Err(failure) if may_wait(&d.world, id, &failure) => {}
+            Err(failure) => fail(d, id, failure),
+        }
+    }
+}
+
+/// Funds the waiting stages that their projects can now afford, and fails those that may wait no longer.
+pub fn fund_waiting(d: &mut Decider<'_>) {
+    while let Some(project) = d.world.jobs.first_fundable_project()
+        && !d.is_full()
+    {
+        let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
+        d.working_on(job);
+        match reservation(&d.world, job) {
+            Ok(amount) => fund(d, job, amount),
+            Err(failure) => fail(d, job, failure),
+        }
+    }
+}
+
+/// Reserves credits for a job, and admits the job if this is its first reservation.
+fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
+    let is_new = d.world.jobs[job].hold.is_none();
+    d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
+    if is_new {
+        d.emit(JobAdmitted { job, reserved: amount });
+    }
+}

@@ -1,0 +1,122 @@
+//! Decisions about results: accepting, rejecting and voiding them.
+
+use crate::adapter::{Adapters, TaskVerdict};
+use crate::aggregation::{Outcome, UnsignedResult};
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::scheduling::retry::{requeue, requeue_ended_leases};
+use crate::world::World;
+use alloc::collections::BTreeMap;
+use forge_event::{
+    AgentId, AttemptNumber, Class, CreditVoided, JobId, LeaseId, PaidResults, RequeueReason, ResultAccepted,
+    ResultRejected, ResultRejection, Runs, ShardIndex, ShardRequeued, TransferId,
+};
+
+/// Accepts or rejects every result of this batch, in order of arrival.
+pub fn accept_or_reject(d: &mut Decider<'_>) {
+    // Applying each decision removes its results from `undecided`.
+    while let Some((agent, position)) = d.world.aggregation.chains().undecided().front().copied() {
+        let world = &*d.world;
+        let mut results = world.aggregation.chains()[agent].unsigned_from(position);
+        let first = results.next().expect("an undecided result is in its agent's chain");
+        let LeaseId { job, shard, attempt } = first.lease;
+        let verdict = judge(world, agent, first, d.adapters);
+        // One event covers the following results of the same delivery that have the same verdict.
+        let mut shards = Runs::one(shard);
+        let alike = results
+            .take_while(|next| next.received == first.received && judge(world, agent, next, d.adapters) == verdict);
+        for next in alike {
+            shards.push(next.lease.shard);
+        }
+        match verdict {
+            Ok(class) => d.emit(ResultAccepted { job, agent, attempt, shards, class }),
+            Err(code) => {
+                d.emit(ResultRejected { job, agent, attempt, shards, code });
+                requeue_ended_leases(d);
+            }
+        }
+    }
+}
+
+/// Returns the class in which a result is accepted, or why it is rejected. It counts only while its agent holds the
+/// lease.
+fn judge(
+    world: &World,
+    agent: AgentId,
+    result: &UnsignedResult,
+    adapters: &dyn Adapters,
+) -> Result<Class, ResultRejection> {
+    let lease = result.lease;
+    let job = world.jobs.unfinished(lease.job).ok_or(ResultRejection::Closed)?;
+    let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
+    match world.scheduler.leases().find(agent, lease).map(|grant| grant.role.is_work()) {
+        // The shard already has a result. If this agent still holds a lease, the result came from a competing attempt
+        // earlier in this batch, and the lease has yet to be revoked.
+        None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
+        None => Err(ResultRejection::NoLease),
+        // The lease is about to be revoked.
+        Some(_) if job.has_outvoted(agent) => Err(ResultRejection::NoLease),
+        Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
+        Some(_) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
+        Some(true) => Ok(Class::Structural),
+        // The lease is not for ordinary work, so it is for a spot check.
+        Some(false) => Ok(Class::Recomputed),
+    }
+}
+
+/// Returns whether a result has the values of more tasks than its lease covers.
+///
+/// If results are compared, failures count too. The hub has hashed the result as a whole, so the digest of a part that
+/// is left after cutting off another would be a mere claim.
+fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
+    let job = &world.jobs[result.lease.job];
+    if job.has_tasks()
+        && let Some(adapter) = job.adapter(adapters).tasks()
+        && let Some(work) = world.scheduler.work(result.lease.job)
+        && let Some(inline) = &result.inline
+    {
+        let mut parts = adapter.outcomes(inline);
+        parts.retain(|part| job.is_verifiable() || part.verdict == TaskVerdict::Succeeded);
+        let task_count: u64 = parts.iter().map(|part| u64::from(part.count)).sum();
+        return task_count > work.batch_of(result.lease.shard).count();
+    }
+    false
+}
+
+/// Voids accepted results that their agents did not sign in time, and reverses their payment.
+pub fn void_unsigned(d: &mut Decider<'_>) {
+    let now = d.world.cluster.deadline(d.world.at);
+    loop {
+        let Some((deadline, agent)) = d.world.aggregation.chains().deadlines().next() else { return };
+        if deadline > now || d.is_full() {
+            return;
+        }
+        // Group the overdue results by job, by attempt and by whether their shards are requeued, which tasks and spot
+        // checks are not. Each group maps its shards to their payments.
+        let mut groups: BTreeMap<(JobId, AttemptNumber, bool), BTreeMap<ShardIndex, TransferId>> = BTreeMap::new();
+        for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
+            let LeaseId { job, shard, attempt } = result.lease;
+            let accrual = result.accrual.expect("a result is paid for in the batch that accepts it");
+            let is_requeued = result.outcome == Outcome::Accepted;
+            groups.entry((job, attempt, is_requeued)).or_default().insert(shard, accrual);
+        }
+        for ((job, attempt, is_requeued), accruals) in groups {
+            d.working_on(job);
+            if is_requeued && d.world.jobs.unfinished(job).is_some() {
+                let shards = Runs::ascending(accruals.keys().copied());
+                requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
+            }
+            let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
+            for (shard, accrual) in accruals {
+                by_accrual.entry(accrual).or_default().push(shard);
+            }
+            for (of, shards) in by_accrual {
+                d.emit(CreditVoided {
+                    job,
+                    project: d.world.jobs[job].project(),
+                    of,
+                    results: alloc::vec![PaidResults { agent, attempt, shards }],
+                });
+            }
+        }
+    }
+}

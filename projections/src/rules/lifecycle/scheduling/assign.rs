@@ -1,0 +1,174 @@
+//! Choosing an agent for a shard and leasing the shard to it, or withholding agents for a shard that does not fit.
+
+use super::objections;
+use super::retry::failed_by;
+use crate::demand::Demand;
+use crate::rules::base::decider::Decider;
+use crate::rules::tasks::metering::{affordable_count, reserve_for, reserve_for_next};
+use crate::scheduler::Terms;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::cell::Cell;
+use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardAssigned, ShardIndex};
+
+/// Maximum number of agents that a search passes over because they leave too soon. It then takes the next one.
+const EXPIRING_AGENTS_SEEN_MAX: usize = 256;
+/// Maximum number of eligible agents per class among which those to withhold for a shard are chosen.
+const WITHHELD_SEEN_MAX: usize = 256;
+
+/// Leases shards to an agent.
+pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
+    let batch_size = 1;
+    assign_batches(d, job, agent, (shards, batch_size), attempt, role);
+}
+
+/// Leases batches of one size to an agent, given the first shard of each.
+pub(super) fn assign_batches(
+    d: &mut Decider<'_>,
+    job: JobId,
+    agent: AgentId,
+    (shards, batch_size): (Runs, u32),
+    attempt: AttemptNumber,
+    role: Role,
+) {
+    // Only one attempt at a shard is paid, so a speculative one needs no credits of its own.
+    if role != Role::Speculative {
+        reserve_for(d, job, shards.count());
+    }
+    let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
+    let epoch = d.world.agents[agent].epoch;
+    d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
+    reserve_for_next(d, job);
+}
+
+/// Returns the terms on which shards of one stage would be leased to an agent now.
+pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
+    // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
+    // counts as one.
+    let overruns = if role.is_work() {
+        Some(world.scheduler.history(job, shards.0[0].first).setbacks.overruns)
+    } else {
+        let checks = shards.iter().filter_map(|shard| world.verification.spot_checks().get(job, shard));
+        checks.map(|check| check.unanswered() as u32).max()
+    };
+    world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
+}
+
+/// Returns whether a shard may go to an agent that is possibly being kept free for another.
+pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
+    let worker = &world.scheduler.workers()[id];
+    // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
+    // prefetch window, which are skipped when agents are withheld for large shards.
+    worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
+}
+
+/// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
+///
+/// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
+pub fn agents_to_withhold(
+    d: &Decider<'_>,
+    demand: &Demand,
+    count: u64,
+    blocked: &[Resources],
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Vec<AgentId> {
+    let scheduler = &d.world.scheduler;
+    let seen_max = scheduler.search_limit(WITHHELD_SEEN_MAX);
+    let is_available = |id| !d.withheld.contains(&id) && is_eligible(id);
+    scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
+}
+
+/// Returns a test of whether the course of a job so far allows an agent to have a shard.
+pub(super) fn suits_job(d: &Decider<'_>, shard: (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
+    let objection = objections::of_job(&d.world, shard, demand, move |at| d.wake_at(at));
+    move |agent| objection(agent).is_none()
+}
+
+/// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
+///
+/// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
+/// take. If the result would need confirmation and no agent has failed the shard, it prefers an idle anchor, whose
+/// result needs none.
+pub(super) fn place(
+    d: &Decider<'_>,
+    (id, shard): (JobId, ShardIndex),
+    demand: &Demand,
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Option<(AgentId, u64)> {
+    let world = &*d.world;
+    let job = &world.jobs[id];
+    let passed_over_count = Cell::new(0);
+    let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
+    let suits_job = suits_job(d, (id, shard), demand);
+    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && suits_job(agent);
+    let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
+    let best_that_stays_for = |time| {
+        world.scheduler.best_agent((id, job, shard), demand, |agent| {
+            if !is_usable(agent) {
+                return false;
+            }
+            // Once too many agents have been passed over, the next one is taken however soon it leaves.
+            if stays_for(agent, time) || passed_over_count.get() > passed_over_max {
+                return true;
+            }
+            passed_over_count.update(|count| count + 1);
+            false
+        })
+    };
+
+    let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
+    let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
+        Some(limit) => {
+            best_that_stays_for(limit).or_else(|| best_that_stays_for(job.task_times().typical())).unwrap_or(best)
+        }
+        None if job.is_decisive(shard)
+            && !job.is_critical()
+            && !world.agents[best].anchor
+            && failed_by(world, id, shard).is_empty() =>
+        {
+            let workers = world.scheduler.workers();
+            let is_idle = |id| {
+                workers[id].room_for(demand) > 0 && workers[id].is_idle_for(demand) && !workers[id].has_been_slow()
+            };
+            world
+                .agents
+                .anchors()
+                .find(|id| is_idle(*id) && workers.meets(*id, demand) && is_usable(*id))
+                .unwrap_or(best)
+        }
+        None => best,
+    };
+    Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
+}
+
+/// Like [`place`], but considers only a task's preferred agent, if that will stay long enough.
+pub(super) fn place_with_preferred_agent(
+    d: &Decider<'_>,
+    (id, task): (JobId, ShardIndex),
+    demand: &Demand,
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Option<(AgentId, u64)> {
+    let world = &*d.world;
+    // Ignore the preferred agent if it has been removed from the state since.
+    let agent = world.scheduler.history(id, task).preferred_agent.filter(|agent| world.agents.get(*agent).is_some())?;
+    let workers = world.scheduler.workers();
+    let room = workers[agent].room_for(demand);
+    let is_usable = room > 0
+        && workers.meets(agent, demand)
+        && workers[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
+        && may_use(world, &d.withheld, agent, demand)
+        && suits_job(d, (id, task), demand)(agent)
+        && is_eligible(agent);
+    is_usable.then_some((agent, room.into()))
+}
+
+/// Returns how many more leases a job's credits and its limit of concurrency allow.
+pub fn startable_count(world: &World, id: JobId) -> u64 {
+    affordable_count(world, id).min(world.jobs[id].concurrency_room().unwrap_or(u64::MAX))
+}
+
+/// Returns each agent's part if `count` shards are spread evenly over the agents that have room.
+pub(super) fn even_share(world: &World, demand: &Demand, count: u64) -> u64 {
+    count.div_ceil(world.scheduler.workers().ready_count(demand).max(1))
+}

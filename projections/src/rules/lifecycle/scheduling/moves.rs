@@ -1,0 +1,134 @@
+//! Moving tasks that have not started to idle agents, so that a slow link or a long queue does not hold up a job.
+//!
+//! Only a task's agent knows whether it has started, because its last report may be out of date. The hub therefore asks
+//! for the task and leaves its lease alone. The agent either hands it back, or goes on to report it as running.
+
+use super::assign::place;
+use crate::demand::Demand;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::outages;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use forge_event::{AgentId, AttemptLimit, DurationMs, FailureCode, JobId, LeaseId, MoveRequested, ShardReportedFailed};
+
+/// One batch considers this many unstarted attempts of the oldest jobs, plus a random sample of the same size.
+const UNSTARTED_SEEN_MAX: usize = 128;
+/// An attempt that has been reported as fetching is assumed to need at least this much longer.
+const REMAINING_US_MIN: u64 = 1_000_000;
+/// How long an unanswered request keeps other tasks from moving to the same CPUs.
+const ANSWER_TIME_MAX: DurationMs = DurationMs(10_000);
+
+/// Requests moves to agents that have nothing better to do. Call it after everything else has been assigned.
+pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
+    if !d.world.scheduler.workers().any_ready() {
+        return;
+    }
+    let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
+    let mut unplaceable = BTreeSet::new();
+    for (lease @ LeaseId { job, shard, attempt }, holder) in unstarted {
+        d.working_on(job);
+        if let Some(target) = better_agent(d, lease, holder, &mut unplaceable)
+            && d.may_assign()
+        {
+            d.emit(MoveRequested { job, agent: holder, shard, attempt, target });
+        }
+    }
+}
+
+/// Records that an agent is being asked to hand a task back.
+pub fn requested(world: &mut World, e: &MoveRequested) {
+    world.batch.because(world.jobs[e.job].updated);
+    let now = world.elapsed();
+    world.scheduler.attempts_mut().request_move(e.lease(), e.target, now);
+}
+
+/// Returns the agent that a task moves to, if this report hands it back as requested.
+pub(super) fn confirmed_target(world: &World, e: &ShardReportedFailed) -> Option<AgentId> {
+    if e.code != FailureCode::NotStartedInTime || e.shards.count() != 1 {
+        return None;
+    }
+    let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+    world.scheduler.attempts().move_target(lease)
+}
+
+/// Returns whether an agent could start a task at once, besides those that are about to move to it.
+fn has_idle_room(d: &Decider<'_>, agent: AgentId, demand: &Demand) -> bool {
+    let scheduler = &d.world.scheduler;
+    let mut idle_count = scheduler.workers()[agent].idle_count_for(demand);
+    for requested_at in scheduler.attempts().incoming_moves(agent) {
+        let answer_due = requested_at.after(ANSWER_TIME_MAX);
+        if answer_due > d.world.elapsed() {
+            idle_count = idle_count.saturating_sub(1);
+            d.wake_at(d.world.clocks().date_of(answer_due));
+        }
+    }
+    idle_count > 0
+}
+
+/// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
+///
+/// `unplaceable` collects the demands for which no agent is idle, because finding that out can take a search of them
+/// all.
+fn better_agent(
+    d: &Decider<'_>,
+    lease: LeaseId,
+    holder: AgentId,
+    unplaceable: &mut BTreeSet<(JobId, Demand)>,
+) -> Option<AgentId> {
+    let scheduler = &d.world.scheduler;
+    let LeaseId { job: id, shard, .. } = lease;
+    let job = &d.world.jobs[id];
+    // A move is one more start. While starts are paced, agents are idle because the hub is busy.
+    if scheduler.start_room(job) == 0 {
+        return None;
+    }
+    let work = scheduler.work(id)?;
+    let grant = scheduler.leases().find(holder, lease)?;
+    let history = work.history(shard);
+    if work.is_paused
+|| !grant.role.is_work()
+        || scheduler.attempts().move_target(lease).is_some()
+        || history.has_reached(AttemptLimit::Moves)
+        || work.race(shard).is_some()
+        || history.runs_alone()
+        // A disconnected agent cannot answer.
+        || d.world.agents[holder].session.is_none()
+        || outages::may_have_held_up(d, grant)
+    {
+        return None;
+    }
+    let workers = scheduler.workers();
+    let demand = work.demand(job, shard);
+    let key = (id, Demand::clone(&demand));
+    if unplaceable.contains(&key) {
+        return None;
+    }
+    let is_idle = |agent| {
+        agent != holder
+            && has_idle_room(d, agent, &demand)
+            && workers[agent].stays_for(history.stay_min, d.world.elapsed())
+            && !history.setbacks.failed_by.contains(&agent)
+    };
+    let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
+        let any_idle = place(d, (id, shard), &demand, |agent| has_idle_room(d, agent, &demand));
+        if any_idle.is_none() {
+            unplaceable.insert(key);
+        }
+        return None;
+    };
+    let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
+    // Estimate how much longer the current holder needs for its download. One that is overdue by some time is assumed
+    // to need that time again, so an agent gains little by overstating its bandwidth.
+    let download_us = scheduler.download_us(job, shard, holder);
+    let remaining_us = download_us.abs_diff(elapsed_us);
+    let overdue_us = elapsed_us.saturating_sub(download_us);
+    // The holder's delay may be due to installing the job's software. Assume the same delay for the target, unless it
+    // has just worked on this job and so has the software ready.
+    let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
+    let target_start_us =
+        scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
+    // A short task on an agent that is already working on its job has probably started, although no report says so yet.
+    let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
+    let remaining_us = if is_about_to_start { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
+    if target_start_us < remaining_us / 2 { Some(target) } else { None }
+}

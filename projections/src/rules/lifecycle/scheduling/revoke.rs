@@ -1,0 +1,111 @@
+//! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
+
+use super::retry::requeue_ended_leases;
+use crate::rules::base::decider::Decider;
+use crate::rules::base::payments;
+use crate::rules::tasks::metering;
+use crate::scheduler::Grant;
+use crate::world::World;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, AttemptNumber, JobId, LeaseExpired, LeaseId, LeaseRevoked, RevokeReason, Role, Runs, ShardIndex,
+};
+
+/// Maximum number of leases that each of these steps ends in one batch, give or take a grant.
+const ENDED_LEASES_MAX: u64 = 4096;
+
+/// Leases grouped in the way that events name them, with the reason to revoke them. Without one, they expire.
+type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason>), Vec<ShardIndex>>;
+
+/// Revokes attempts at shards for which another agent's result was accepted in this batch.
+pub fn lost_races(d: &mut Decider<'_>) {
+    // Applying each revocation removes its leases from `lost_races`.
+    while let Some(first) = d.world.scheduler.lost_races().front().copied() {
+        let agent = first.agent;
+        let LeaseId { job, attempt, .. } = first.lease;
+        let losers = d.world.scheduler.lost_races().iter();
+        let alike = losers.filter(|lost| (lost.agent, lost.lease.job, lost.lease.attempt) == (agent, job, attempt));
+        let shards = Runs::unsorted(alike.map(|lost| lost.lease.shard).collect());
+        d.emit(LeaseRevoked { job, agent, shards, attempt, reason: RevokeReason::Raced });
+    }
+}
+
+/// Ends the leases whose term or grace period is over. Those of an absent agent are revoked, which does not count
+/// against the shard, unless the attempt has used up its allowance anyway.
+pub fn overdue_leases(d: &mut Decider<'_>) {
+    end_leases(d, |world, budget| {
+        let is_lost = |agent, grant: &Grant| {
+            world.agents[agent].session.is_none() && grant.deadline < grant.effective_limit(&world.cluster)
+        };
+        let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
+        // A lease without a reason for revoking it simply expires.
+        let reason = |agent, grant: &Grant| {
+            if grant.withdrawn.is_some() {
+                Some(RevokeReason::Disallowed)
+            } else if is_lost(agent, grant) {
+                Some(RevokeReason::Lost)
+            } else {
+                None
+            }
+        };
+        group(overdue, reason, budget)
+    });
+}
+
+/// Revokes the leases that finished jobs still have.
+pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
+    end_leases(d, |world, budget| {
+        let grants = world.scheduler.leases().of_job(world.scheduler.first_finished_job()?);
+        group(grants, |_, _| Some(RevokeReason::Cancelled), budget)
+    });
+}
+
+/// Stops one attempt at a task of an unfinished job, pays for the time that it has run, and requeues the task.
+pub fn stop(d: &mut Decider<'_>, agent: AgentId, LeaseId { job, shard, attempt }: LeaseId, reason: RevokeReason) {
+    d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
+    metering::cover_unpaid(d);
+    payments::pay(d, Some(job));
+    requeue_ended_leases(d);
+}
+
+/// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
+fn group<'w>(
+    grants: impl Iterator<Item = (AgentId, &'w Grant)>,
+    reason: impl Fn(AgentId, &Grant) -> Option<RevokeReason>,
+    budget: &mut u64,
+) -> Option<Groups> {
+    let mut groups = Groups::new();
+    for (agent, grant) in grants {
+        if *budget == 0 {
+            break;
+        }
+        *budget = budget.saturating_sub(grant.shards.count());
+        let key = (agent, grant.job, grant.attempt, grant.role, reason(agent, grant));
+        groups.entry(key).or_default().extend(grant.shards.iter());
+    }
+    if groups.is_empty() { None } else { Some(groups) }
+}
+
+/// Ends the leases that `next_groups` finds, and requeues their shards.
+///
+/// Whatever does not fit into this batch is still due, so it wakes the leader again.
+fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Option<Groups>) {
+    let mut budget = ENDED_LEASES_MAX;
+    while let Some(groups) = next_groups(&d.world, &mut budget) {
+        for ((agent, job, attempt, _, reason), shards) in groups {
+            if d.is_full() {
+                return;
+            }
+            let shards = Runs::unsorted(shards);
+            match reason {
+                Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
+                None => d.emit(LeaseExpired { job, agent, shards, attempt }),
+            }
+            if d.world.jobs[job].ended.is_some() && d.world.jobs[job].has_tasks() {
+                payments::release_escrow(d, job);
+            }
+            requeue_ended_leases(d);
+        }
+    }
+}

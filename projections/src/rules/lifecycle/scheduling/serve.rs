@@ -1,0 +1,288 @@
+//! Serving the queue: new work and retries get agents in fair-share order.
+//!
+//! When shards do not fit, agents are withheld for them: work further back in line may not reserve anything there, or a
+//! stream of small shards would starve a large one. Prefetched shards may still use the idle CPUs.
+//!
+//! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and
+//! the queue's index skips everything else.
+
+use super::affinity::FreedCpus;
+use super::assign::{
+    agents_to_withhold, assign_batches, even_share, place, place_with_preferred_agent, startable_count, suits_job,
+};
+use super::objections;
+use super::objections::Objection;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::jobs::apply::startable_shards;
+use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
+use alloc::collections::{BTreeMap, BinaryHeap};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs};
+
+/// Maximum number of batches in one event, which lists each of them.
+const BATCHES_MAX: u64 = 256;
+/// A pass leaves a job's other retries once this many that await a second opinion have found no agent. Each of them
+/// costs a search, and they wait for the same few agents.
+const UNPLACED_COPIES_MAX: u32 = 64;
+
+/// What one pass over the queue has learned about one shape (a demand without its size). Agents only get fuller during
+/// a pass, so this stays valid.
+#[derive(Default)]
+struct Lane {
+    /// The shard sizes for which an agent may still be found.
+    room: Room,
+    /// The sizes of the shards that did not fit in this pass, and for which agents are now being kept free.
+    blocked: Vec<Resources>,
+    /// The queue entries that have no shard left to try.
+    passed: Passed,
+    /// The queue entries in which a shard did not fit, each with the position at which the search resumes.
+    resume_at: BTreeMap<(JobId, Part), Position>,
+    /// How often that has happened to each job.
+    miss_counts: BTreeMap<JobId, u32>,
+}
+
+impl Lane {
+    /// Returns where the search within a part of a job goes on.
+    fn start_of(&self, job: JobId, part: Part) -> Position {
+        self.resume_at.get(&(job, part)).copied().unwrap_or_default()
+    }
+}
+
+/// What the queue's next entry gets.
+enum Offer {
+    /// Leases of `batch_size` shards each, which start with `shards`.
+    Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
+    /// No agent has room for this size, so these agents are kept free for it.
+    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<Position> },
+    /// The queue entry has no shard that can start now.
+    Nothing,
+}
+
+/// Serves the queue, and calls `cut_in` before the first untouched shard is assigned.
+///
+/// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
+/// new work, but may not take the agents that the work at the head of the line is waiting for.
+pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
+    let assigns_untouched = false;
+    let is_complete = pass(d, assigns_untouched);
+    let withheld_for_queue = d.withheld.clone();
+    let index_before_cut_in = d.world.batch.index;
+    cut_in(d);
+    if !is_complete || d.world.batch.index != index_before_cut_in {
+        // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
+        // the queue, and withholds them again when it reaches those shards.
+        d.withheld.retain(|id| !withheld_for_queue.contains(id));
+        let assigns_untouched = true;
+        pass(d, assigns_untouched);
+    }
+}
+
+/// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
+fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
+    if !d.world.scheduler.workers().any_ready() {
+        return true;
+    }
+    let shapes = d.world.scheduler.queue().shapes();
+    let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
+    // A heap of the servable shapes, each keyed by a lower bound on the queue position of its next entry.
+    let mut shape_heap: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
+    // A lane records how far this pass has searched one shape, and what room is left for it.
+    let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
+    let mut freed = FreedCpus::new(&d.world, d.decisions());
+    while let Some(Reverse((_, shape))) = shape_heap.pop()
+        && d.world.scheduler.workers().any_ready()
+    {
+        let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
+        if lane.room.is_empty() {
+            continue;
+        }
+
+        let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &lane.passed) else { continue };
+        // The key was only a lower bound. Put the shape back at its true position, and serve it only if it is still
+        // first.
+        let is_first = shape_heap.peek().is_none_or(|Reverse((other_bound, _))| next <= *other_bound);
+        shape_heap.push(Reverse((next, shape)));
+        if !is_first {
+            continue;
+        }
+        if !d.may_assign() {
+            break;
+        }
+
+        let Place { job, part, .. } = next;
+        d.working_on(job);
+        let offer = offer(d, lane, job, part);
+        let affinity_offer = match offer {
+            Offer::Leases { agent, .. } if assigns_untouched => offer_freed_cpus(d, &mut freed, agent, job),
+            _ => None,
+        };
+        let (job, offer) = affinity_offer.unwrap_or((job, offer));
+        match offer {
+            Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
+            Offer::Leases { agent, shards, batch_size, attempt } => {
+                let last_shape = d.world.scheduler.queue().shapes_of(job).last();
+                d.assignable -= shards.count();
+                assign_batches(d, job, agent, (shards, batch_size), attempt, Role::Work);
+                // The assignment may have put the job into the queue under a new shape: its next unassigned shards may
+                // belong to another stage, or have been held back by its retries. Search that shape from the start.
+                if let Some(new_shape) =
+                    d.world.scheduler.queue().shapes_of(job).last().filter(|new_shape| Some(*new_shape) != last_shape)
+                {
+                    lanes.remove(&new_shape);
+                    shape_heap.push(Reverse((Place::default(), new_shape)));
+                }
+            }
+            Offer::Withhold { agents, size, resume_at } => {
+                if !agents.is_empty() {
+                    lane.blocked.push(size);
+                }
+                d.withheld.extend(agents);
+                *lane.miss_counts.entry(job).or_default() += 1;
+                match resume_at {
+                    Some(position) => drop(lane.resume_at.insert((job, part), position)),
+                    None => lane.passed.add(next),
+                }
+                let scheduler = &d.world.scheduler;
+                lane.room = scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &lane.blocked);
+            }
+            Offer::Nothing => lane.passed.add(next),
+        }
+    }
+    true
+}
+
+/// Works out what one entry of the queue gets, within the limits of its job and of the batch.
+fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
+    match (assignable_count(d, job), part) {
+        (0, _) => Offer::Nothing,
+        (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max, |_| true),
+        (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
+    }
+}
+
+/// Returns how many leases a job may get now, if there are agents for them.
+fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
+    let scheduler = &d.world.scheduler;
+    let start_room = scheduler.start_room(&d.world.jobs[job]);
+    if start_room == 0
+        && let Some(expiry) = scheduler.next_start_expiry()
+    {
+        d.wake_at(d.world.clocks().date_of(expiry));
+    }
+    startable_count(&d.world, job).min(start_room).min(d.assignable)
+}
+
+/// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
+fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
+    while let Some((job, count)) = freed.claim(&d.world, agent, first) {
+        let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
+        let count_max = count.min(assignable_count(d, job));
+        if count_max > 0
+            && let offer @ Offer::Leases { .. } = offer_untouched(d, &lane, job, count_max, |id| id == agent)
+        {
+            return Some((job, offer));
+        }
+    }
+    None
+}
+
+/// Finds an agent for up to `count_max` leases of a job's next untouched shards.
+fn offer_untouched(
+    d: &Decider<'_>,
+    lane: &Lane,
+    id: JobId,
+    count_max: u64,
+    is_wanted: impl Fn(AgentId) -> bool,
+) -> Offer {
+    let world = &*d.world;
+    let job = &world.jobs[id];
+    let work = world.scheduler.work(id).expect("a queued job is unfinished");
+    let (_, from) = lane.start_of(id, Part::Untouched);
+    let Some(run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
+    let first = run.first;
+    let stage = job.stage_of(first).expect("queued shards are planned");
+    let demand = &*stage.demand_of(first);
+    let Some((agent, room)) = place(d, (id, first), demand, is_wanted) else {
+        let is_eligible = suits_job(d, (id, first), demand);
+        let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, is_eligible);
+        let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
+        return Offer::Withhold { agents, size: demand.resources(), resume_at };
+    };
+
+    // The agent gets at most its even share of the shards, in batches small enough to spread over its CPUs.
+    let share = even_share(world, demand, work.untouched().shard_count());
+    let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
+    let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
+    let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
+    // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could have.
+    let idle_count = u64::from(world.scheduler.workers()[agent].idle_count_for(demand));
+    let room = room.min(idle_count.max(even_share(world, demand, world.scheduler.start_room(job))));
+    let lease_count =
+        (alike_count / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
+    let shards = match batch_size {
+        1 => Runs::span(first, first + (lease_count - 1) as u32),
+        _ => Runs::ascending(
+            (0..lease_count.min(BATCHES_MAX) as u32).map(|batch_index| first + batch_index * batch_size),
+        ),
+    };
+    let attempt = world.verification.recalls().attempt_offset(id, first) + 1;
+    Offer::Leases { agent, shards, batch_size, attempt }
+}
+
+/// Finds an agent for the next retry of a part, and for up to `count_max - 1` others that are just like it.
+fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max: u64) -> Offer {
+    let world = &*d.world;
+    let job = &world.jobs[id];
+    let work = world.scheduler.work(id).expect("a queued job is unfinished");
+    let from = lane.start_of(id, part);
+    let mut retries = work.retries(part, from, &lane.room).peekable();
+    let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
+    let demand = &*work.demand(job, first);
+    let stay_min = work.history(first).stay_min;
+    let stays = |agent| world.scheduler.workers()[agent].stays_for(stay_min, world.elapsed());
+    // Retries that need a longer-lived agent can wait for days, so skip the whole entry if there is no such agent.
+    if stay_min.0 > 0 && world.scheduler.workers().closest_to_room(&demand.shape(), 1, &[], 1, stays).is_empty() {
+        return Offer::Nothing;
+    }
+
+    // Retries can share an assignment only if they agree in everything that decides their agent and their lease.
+    let assignment_key = |shard| {
+        let history = work.history(shard);
+        let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
+        let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
+        let claims =
+            Vec::from_iter(history.claims.iter().map(|claim| (claim.agent(), claim.claimed, claim.attempt_count)));
+        let agents = (avoids_until, history.preferred_agent, claims);
+        (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
+    };
+    let first_key = assignment_key(first);
+    let is_alike = |&(at, shard): &Position| at == ready_at && assignment_key(shard) == first_key;
+    let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
+
+    let objection_to = objections::of_retry(world, (id, first), demand);
+    let may_retry = |agent| {
+        let objection = objection_to(agent);
+        if let Some(Objection::AvoidedUntil(at)) = objection {
+            d.wake_at(at);
+        }
+        objection.is_none()
+    };
+    let preferred = place_with_preferred_agent(d, (id, first), demand, may_retry);
+    if let Some((agent, room)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
+        let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
+        return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
+    }
+    if work.history(first).claims.has_votes() && lane.miss_counts.get(&id) >= Some(&UNPLACED_COPIES_MAX) {
+        return Offer::Nothing;
+    }
+    let suits_job = suits_job(d, (id, first), demand);
+    let is_eligible = |agent| may_retry(agent) && suits_job(agent);
+    let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
+    // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
+    // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are
+    // like this one explicitly.
+    let skips_all_alike = agents.is_empty() && !lane.resume_at.is_empty();
+    let last = if skips_all_alike { alike.last().unwrap_or(first) } else { first };
+    Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
+}

@@ -1,0 +1,104 @@
+//! Speculative attempts at shards that take much longer than their job's others.
+
+use super::assign::{assign, even_share, place, startable_count};
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::outages;
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, Role, Runs, ShardIndex};
+
+/// One batch considers this many of the oldest stragglers, plus a random sample of the same size.
+const STRAGGLERS_SEEN_MAX: usize = 512;
+
+/// Straggling shards of one grant that have the same history.
+struct Stragglers {
+    job: JobId,
+    shards: Vec<ShardIndex>,
+    /// The agents that must not get these shards again.
+    excluded: Vec<AgentId>,
+    last_attempt: AttemptNumber,
+}
+
+/// Returns the shards of a straggling grant that may have a speculative attempt.
+fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
+    let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
+    let job = grant.job;
+    let Some(work) = world.scheduler.work(job) else { return Vec::new() };
+    if world.jobs[job].concurrency_room().is_some() {
+        return Vec::new();
+    }
+    let is_slow = world.scheduler.workers()[holder].has_been_slow();
+    let mut groups: Vec<Stragglers> = Vec::new();
+    for shard in grant.shards.iter() {
+        // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
+        let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
+        let history = work.history(shard);
+        let needs_special_lease = history.raised.is_some() || history.runs_alone() || work.batch_of(shard).count() > 1;
+        if is_progressing || needs_special_lease || !work.may_speculate(shard, grant.attempt) {
+            continue;
+        }
+        let mut excluded = work.race(shard).map_or_else(|| alloc::vec![holder], |race| race.agents.clone());
+        excluded.extend(&history.setbacks.failed_by);
+        let last_attempt = history.last_attempt.max(grant.attempt);
+        match groups.iter_mut().find(|group| group.excluded == excluded && group.last_attempt == last_attempt) {
+            Some(group) => group.shards.push(shard),
+            None => groups.push(Stragglers { job, shards: alloc::vec![shard], excluded, last_attempt }),
+        }
+    }
+    groups
+}
+
+/// Gives straggling shards to further agents.
+pub fn assign_speculative(d: &mut Decider<'_>) {
+    if !d.world.scheduler.workers().any_ready() {
+        return;
+    }
+    let now = d.world.cluster.deadline(d.world.at);
+    let mut unplaceable_demands = BTreeSet::new();
+    let grants =
+        d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
+    for (assigned, holder) in grants {
+        let grant = d.world.scheduler.leases().granted(holder, assigned);
+        if grant.is_some_and(|grant| outages::may_have_held_up(d, grant)) {
+            continue;
+        }
+        for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned) {
+            d.working_on(job);
+            let demand = d.world.jobs[job].demand(shards[0]).into_owned();
+            let Some(attempt) = last_attempt.checked_add(1) else { continue };
+            if unplaceable_demands.contains(&demand) {
+                continue;
+            }
+            let mut rest = &shards[..];
+            // Check each time that the job still gets leases, because an earlier speculative attempt may have left it
+            // short of credits.
+            while !rest.is_empty() && d.world.scheduler.work(job).is_some_and(|work| !work.is_paused) && d.may_assign()
+            {
+                let world = &*d.world;
+                // Quarantined agents get no speculative attempts. A dishonest one can answer instantly, and would win
+                // back every shard that has just been taken away from it.
+                let is_eligible = |id| {
+                    !excluded.contains(&id)
+                        && !world.scheduler.workers()[id].has_been_slow()
+                        && !world.verification.trust()[id].is_suspect()
+                };
+                let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {
+                    // If no agent at all can take this demand, skip the search for later stragglers that have it too.
+                    if place(d, (job, rest[0]), &demand, |_| true).is_none() {
+                        unplaceable_demands.insert(demand);
+                    }
+                    break;
+                };
+                let count = even_share(world, &demand, rest.len() as u64).min(room).min(startable_count(world, job));
+                if count == 0 {
+                    break;
+                }
+                let (portion, later) = rest.split_at(count as usize);
+                d.assignable = d.assignable.saturating_sub(portion.len() as u64);
+                assign(d, job, agent, Runs::ascending(portion.iter().copied()), attempt, Role::Speculative);
+                rest = later;
+            }
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! Metering: tasks are paid by the time that they take, which also decides whether they are prefetched.
+//!
+//! A job whose [escrow](super::escrow) cannot cover its next task is *starved*: it leaves the scheduler's queues,
+//! so that it holds up nobody, and waits for credits like an unfunded stage.
+
+use super::escrow::{Escrow, UNOBSERVED_TIME_MAX};
+use crate::adapter::TaskOutcome;
+use crate::cluster::Deadline;
+use crate::ledger::UnpaidResults;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::jobs::decide::fail;
+use crate::rules::lifecycle::jobs::funding;
+use crate::rules::lifecycle::scheduling::revoke;
+use crate::scheduler::LeaseEnd;
+use crate::world::World;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults,
+    Phase, Purpose, Rate, Resources, RevokeReason,
+};
+
+/// Returns the run time that an agent has `claimed` for a live attempt, capped at the longest that it can have run.
+fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
+    let job = &world.jobs[lease.job];
+    let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
+    let limit = job.time_limit(lease.shard).expect("the job is metered");
+    let metering = job.tasks().expect("the job is metered").policy.metering;
+    let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
+    let held = world.clocks().longest_since(grant.assigned_at);
+    claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
+}
+
+/// Returns the time up to which an agent is paid. It may have run nothing since it was disconnected.
+fn paid_until(world: &World, agent: AgentId) -> Deadline {
+    world.agents[agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since)
+}
+
+/// Notes that leases which are about to end have to be paid for in this batch, and returns their run times, capped at
+/// what is possible.
+fn bill(
+    world: &mut World,
+    end: LeaseEnd<'_>,
+    purpose: Purpose,
+    claims: impl Iterator<Item = DurationMs>,
+) -> Vec<DurationMs> {
+    let LeaseEnd { agent, job: id, attempt, shards, .. } = end;
+    let job = &world.jobs[id];
+    let count = shards.count();
+    let times =
+        Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
+    let mut claimed_cpu_ms = 0;
+    let mut billed_cpu_ms = 0;
+    for (task, time) in shards.iter().zip(&times) {
+        claimed_cpu_ms = (time.0 * u64::from(job.demand(task).resources().cpus)).saturating_add(claimed_cpu_ms);
+        billed_cpu_ms += u128::from(time.0) * u128::from(world.ledger.billed_cpus(job, task));
+    }
+    // Cap the CPU time at what the agent's CPUs can have delivered, and the time of its GPUs in proportion.
+    let now = world.clocks();
+    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, claimed_cpu_ms, now);
+    let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(claimed_cpu_ms.max(1));
+    let price = world.ledger.price_of(job).expect("an admitted job has a price");
+    // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their pay.
+    let reports = end.leases().filter_map(|lease| world.scheduler.attempts().observed(lease));
+    let build_ms: u128 = reports.map(|seen| u128::from(seen.built_by(paid_until(world, agent)).0)).sum();
+    let total = price.of_cpu_ms(billed_cpu_ms + build_ms);
+    // A result gets a payment even if it is free. A stopped attempt gets one only if it costs something.
+    if total > 0 || purpose == Purpose::Result {
+        let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
+        let results = PaidResults { agent, attempt, shards: shards.clone() };
+        world.ledger.bill(UnpaidResults {
+            job: id,
+            results,
+            purpose,
+            rate,
+            partners: Vec::new(),
+            cause: world.batch.index,
+        });
+    }
+
+    let cpu_ns = (u128::from(cpu_ms) + build_ms) * 1_000_000;
+    world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
+
+    // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
+    let demand = job.demand(shards.0[0].first);
+    let charge_per_cpu = price.of_cpu_ms(cpu_ms.into()) / u128::from(demand.resources().cpus);
+    let charged_at_assignment = u128::from(count) * u128::from(world.ledger.typical_charge(job));
+    let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
+    if job.ended.is_none() && excess > 0 {
+        let weight = u128::from(world.scheduler.workers()[agent].cpus_blocked_by(&demand));
+        world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
+    }
+    times
+}
+
+/// Bills results by the time that their agent reports, and updates the job's run time estimate. Call this while their
+/// leases are live.
+pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
+    let claims =
+        outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
+    let times = bill(world, end, Purpose::Result, claims);
+    let was_known = world.jobs[end.job].task_times().are_known();
+
+    // On a remote agent, the time for which a lease was held beyond its task's run time is overhead. That is not so for
+    // a prefetched lease, which has also waited in the agent's queue.
+    let link = world.scheduler.workers()[end.agent].link;
+    let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
+    let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
+    let lease_age = match grant {
+        Some(grant) if uses_network && grant.reserved != Resources::NONE => Some(grant.age(world.elapsed())),
+        _ => None,
+    };
+    world.jobs.time_tasks(end.job, |task_times| {
+        for (time, parts) in times.into_iter().zip(outcomes) {
+            if let Some(lease_age) = lease_age {
+                task_times.add_overhead(DurationMs(lease_age.0.saturating_sub(time.0)));
+            }
+            task_times.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
+        }
+    });
+    let job = &world.jobs[end.job];
+    world.scheduler.refresh_queue(end.job, job);
+    if !was_known && job.task_times().are_known() {
+        world.scheduler.watch_stragglers(end.job, job, None, &world.cluster);
+    }
+}
+
+/// Bills attempts whose client is responsible for stopping them, using the run time that the hub has measured. Call
+/// this while their leases are live.
+pub fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
+    if !world.jobs[end.job].has_tasks() {
+        return;
+    }
+    let until = paid_until(world, end.agent);
+    let run_time_of =
+        |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |attempt| attempt.ran_by(until));
+    let claims = Vec::from_iter(end.leases().map(run_time_of));
+    bill(world, end, Purpose::Stopped, claims.into_iter());
+}
+
+/// Bills the builds of attempts that are otherwise free. Call this while their leases are live.
+pub fn bill_builds(world: &mut World, end: LeaseEnd<'_>) {
+    if world.scheduler.attempts().meter(end.job).count > 0 {
+        bill(world, end, Purpose::Stopped, core::iter::repeat(DurationMs(0)));
+    }
+}
+
+/// Passes the build that ended leases may have stood for on to another task that waits for it.
+pub fn pass_on_build(world: &mut World, end: LeaseEnd<'_>) {
+    if world.scheduler.attempts().meter(end.job).count > 0 {
+        let now = world.cluster.deadline(world.at);
+        world.scheduler.account_for_build(end.agent, end.job, &world.jobs[end.job], DurationMs(0), now);
+    }
+}
+
+/// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
+pub fn cover_unpaid(d: &mut Decider<'_>) {
+    let mut totals = BTreeMap::new();
+    for unpaid in d.world.ledger.unpaid().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
+        // The rate of metered results is their total charge over their count, so its numerator is the total.
+        *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
+    }
+    for (job, unpaid) in totals {
+        d.working_on(job);
+        let amount = Escrow::of(&d.world, job).map(|escrow| escrow.arrears(unpaid));
+        reserve_credits(d, job, amount.unwrap_or_default());
+    }
+}
+
+fn reserve_credits(d: &mut Decider<'_>, job: JobId, amount: Credits) {
+    if amount.0 > 0 {
+        d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
+    }
+}
+
+/// Tops up the escrows that running tasks have used up. If there is nothing left to add, it stops those tasks.
+pub fn top_up_due(d: &mut Decider<'_>) {
+    let now = d.world.cluster.deadline(d.world.at);
+    while let Some((_, job)) = d.world.scheduler.attempts().next_top_up().filter(|(due, _)| *due <= now)
+        && !d.is_full()
+    {
+        d.working_on(job);
+        let amount = Escrow::of(&d.world, job).expect("only unfinished jobs are topped up").advance();
+        reserve_credits(d, job, amount);
+        if amount.0 > 0 {
+            continue;
+        }
+        let running = d
+            .world
+            .scheduler
+            .attempts()
+            .of_job(job)
+            .filter(|(_, attempt)| matches!(attempt.phase, Phase::Building | Phase::Running));
+        for (agent, lease) in Vec::from_iter(running.map(|(lease, attempt)| (attempt.agent, lease))) {
+            if !d.is_full() {
+                revoke::stop(d, agent, lease, RevokeReason::Unfunded);
+            }
+        }
+    }
+}
+
+/// Handles an agent's return of unstarted tasks: stops prefetching the job's tasks, and reserves resources for the
+/// prefetched tasks that the agent still holds.
+pub fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
+    if world.jobs.unfinished(id).is_some() {
+        world.jobs.time_tasks(id, |times| times.assume_long());
+        world.scheduler.refresh_queue(id, &world.jobs[id]);
+    }
+    world.scheduler.reserve_prefetched_tasks(agent, &world.jobs);
+}
+
+/// Re-evaluates when a job's escrow runs out, and whether the job is starved: it has a task to start, but too little
+/// escrow for it. Call it whenever its escrow, its leases or its queue may have changed.
+pub fn refresh(world: &mut World, id: JobId) {
+    if world.scheduler.attempts().meter(id).count > 0 {
+        let now = world.cluster.deadline(world.at);
+        let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
+        world.scheduler.attempts_mut().read_meter(id, now, due);
+    }
+    let Some(escrow) = Escrow::of(world, id) else { return };
+    let Some(work) = world.scheduler.work(id) else { return };
+    let job = &world.jobs[id];
+    let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
+    // `job.is_starved()` is still the previous value, so this also covers a job that has just recovered.
+    if is_starved || job.is_starved() {
+        world.jobs.set_starved(id, is_starved);
+        world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
+        if is_starved {
+            funding::refresh_job(world, id);
+        } else {
+            funding::refresh(world, world.jobs[id].project());
+        }
+    }
+    world.jobs.request_escrow_review(id);
+}
+
+/// Returns how many more of a job's shards its credits allow to start.
+pub fn affordable_count(world: &World, id: JobId) -> u64 {
+    Escrow::of(world, id).map_or(u64::MAX, |escrow| escrow.affordable_count())
+}
+
+/// Reserves credits for `count` shards that are about to start, if they are tasks. They must be affordable.
+pub fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
+    let Some(escrow) = Escrow::of(&d.world, job) else { return };
+    // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
+    let has_more = d.world.jobs[job].queued_count() > count;
+    let amount = escrow.top_up(count + u64::from(has_more));
+    reserve_credits(d, job, amount);
+}
+
+/// Keeps a job in the queue if its next task needs a larger deposit than the one that has just started.
+pub fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
+    if d.world.jobs[job].is_starved()
+        && let Some(Ok(amount)) = Escrow::of(&d.world, job).map(|escrow| escrow.top_up_for_one())
+    {
+        reserve_credits(d, job, amount);
+    }
+}
+
+/// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
+/// Their results must have been paid for.
+pub fn settle(d: &mut Decider<'_>) {
+    let mut pending = BTreeSet::new();
+    loop {
+        // Settling one job can call for a review of another, or of the same one again.
+        let requested = d.world.jobs.escrows_to_review();
+        pending.extend(requested[d.escrow_review_count..].iter().copied());
+        d.escrow_review_count = requested.len();
+        let Some(id) = pending.pop_first() else { return };
+        d.working_on(id);
+        let Some(escrow) = Escrow::of(&d.world, id) else { continue };
+        let job = &d.world.jobs[id];
+        let project = job.project();
+        let hold = job.hold.expect("only admitted jobs are noted");
+        if !job.is_starved() {
+            if let Some(amount) = escrow.surplus() {
+                d.emit(CreditReleased { job: id, project, of: hold.transfer, amount });
+            }
+            continue;
+        }
+        // The job need not fail yet if credits may be freed when a running task ends, in this job or another of the
+        // project.
+        let are_other_jobs_running = d.world.jobs.load(project).running_count > job.running_count();
+        let is_running = job.in_flight_count > 0;
+        match escrow.top_up_for_one() {
+            Ok(amount) => reserve_credits(d, id, amount),
+            Err(failure) if is_running || funding::may_wait(&d.world, id, &failure) => {}
+            Err(Failure::Credits { limit, .. })
+                if !matches!(limit, CreditLimit::Job { .. }) && are_other_jobs_running => {}
+            Err(failure) => fail(d, id, failure),
+        }
+    }
+}

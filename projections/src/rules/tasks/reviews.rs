@@ -1,0 +1,84 @@
+//! Earnings that an operator decides about: reviews of a task's time, and refunds.
+//!
+//! A program can work harder on one machine, so a difference in time proves nothing, and no rule refunds it.
+
+use crate::ledger::{Refund, Review};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::base::agents::restart_absence;
+use crate::rules::base::decider::Decider;
+use crate::world::World;
+use alloc::format;
+use forge_event::{AgentId, CreditReturned, Credits, DurationMs, LeaseId, ReviewSettled, ShardId};
+
+/// An honest machine may be this many times slower than another.
+const SLOWDOWN_MAX: u64 = 4;
+/// It may also have to start a worker that the other has kept warm.
+const COLD_START_MAX: DurationMs = DurationMs(5_000);
+
+/// Opens a review for each agent that has charged far more time for a task, however its attempt ended, than the fastest
+/// of the `agreeing` ones. The last of those has taken `ran`.
+///
+/// The task stands for those that were not repeated, so the review covers all of the agent's pay from that project.
+pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs) {
+    let task = ShardId { job: lease.job, shard: lease.shard };
+    let project = world.jobs[task.job].project();
+    let claims = world.scheduler.history(task.job, task.shard).claims.including_excused();
+    if claims.is_empty() || world.is_unlimited(project) {
+        return;
+    }
+    let copies = claims.iter().filter(|claim| claim.is_vote() && agreeing.contains(&claim.agent()));
+    let Some(copy_ran) = copies.map(|claim| claim.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
+    let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
+    // One machine's word must not freeze the pay of another.
+    let is_corroborated = |agent| {
+        let record = world.scheduler.track_records().get(task.job, agent);
+        agreeing.len() > 1
+            || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.set_aside_count > 0)
+    };
+    for claim in claims.iter().filter(|claim| claim.ran.0 > plausible_ms_max && is_corroborated(claim.agent())) {
+        let amount = world.ledger.holdback().held(claim.agent()).remove(&project).unwrap_or_default();
+        let review = Review { amount, task, ran: claim.ran, copy_ran };
+        world.ledger.holdback_mut().open_review(claim.agent(), project, review);
+    }
+}
+
+/// Checks that a review is open, and can cover the refund.
+pub fn admit(world: &World, e: &ReviewSettled) -> Admitted {
+    let Some((_, review)) = world.ledger.reviews(e.agent).find(|(project, _)| *project == e.project) else {
+        let reason = format!("no earnings of agent {} from project {} are under review", e.agent, e.project);
+        return Err(Rejection::invalid_transition("settle the review", reason));
+    };
+    if e.refund.0 > 0 {
+        world.tenants.require(e.project)?;
+    }
+    ensure(e.refund <= review.amount, || {
+        Rejection::out_of_range("/refund", format!("only {} credits are under review", review.amount))
+    })
+}
+
+/// Closes a review, and notes its refund.
+pub fn settled(world: &mut World, e: &ReviewSettled) {
+    let now = world.now();
+    let reputation = &world.verification.trust()[e.agent];
+    let is_frozen = reputation.is_holdback_frozen();
+    world.ledger.holdback_mut().close_review(e.agent, e.project, reputation.independent_count, is_frozen, now);
+    world.ledger.request_refund(Refund { agent: e.agent, only: Some((e.project, e.refund)), cause: now.index });
+    restart_absence(world, e.agent);
+}
+
+/// Makes the refunds that operators have requested in this batch, except to deleted projects.
+pub fn refund(d: &mut Decider<'_>) {
+    let requests = d.world.ledger.refunds().to_vec();
+    for Refund { agent, only, .. } in requests {
+        for (project, held) in d.world.ledger.holdback().held(agent) {
+            let (amount, hub_share) = match only {
+                None => (held, d.world.ledger.refundable_share(project, held)),
+                Some((refunded, amount)) if refunded == project => (amount.min(held), Credits(0)),
+                Some(_) => continue,
+            };
+            if amount.0 > 0 && d.world.tenants.project(project).is_some() {
+                d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount, hub_share });
+            }
+        }
+    }
+}
