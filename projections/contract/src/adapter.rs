@@ -225,6 +225,15 @@ pub struct FinishedStage<'a> {
 /// The default [`Adapter::advice`].
 pub const DEFAULT_ADVICE: &str = "correct the spec or its input files; an unchanged retry is likely to fail again";
 
+/// The execution model of a kind of job, with the part of its adapter that only this model has.
+#[derive(Clone, Copy, Debug)]
+pub enum ExecutionModel<'a> {
+    /// The shards run our own code, and the reducer combines their results into one.
+    BuiltIn(&'a dyn Reducer),
+    /// Each shard is a task that runs the client's code, and its result becomes a row of a table.
+    Tasks(&'a dyn TaskAdapter),
+}
+
 /// The hub's side of one kind of job.
 ///
 /// Every replica and every replay calls these methods and must get the same answers. Any change to the plans, the
@@ -314,14 +323,23 @@ pub trait Adapter: Sync + Send + Debug {
         ExecutionPolicy::PURE
     }
 
-    /// Returns the reducer that combines the shards' results. Each kind has either a reducer or [`Adapter::tasks`].
+    /// Returns what becomes of the shards' results.
+    fn model(&self) -> ExecutionModel<'_>;
+
+    /// Returns the reducer if the [model](Adapter::model) has one.
     fn reducer(&self) -> Option<&dyn Reducer> {
-        None
+        match self.model() {
+            ExecutionModel::BuiltIn(reducer) => Some(reducer),
+            ExecutionModel::Tasks(_) => None,
+        }
     }
 
-    /// Returns the task adapter, which turns results into table rows, if each shard is a task.
+    /// Returns the task adapter if the [model](Adapter::model) has one.
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
-        None
+        match self.model() {
+            ExecutionModel::BuiltIn(_) => None,
+            ExecutionModel::Tasks(tasks) => Some(tasks),
+        }
     }
 
     /// Returns the blobs that a shard's payload refers to. The agent may read no others.

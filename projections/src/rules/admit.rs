@@ -1,7 +1,8 @@
 //! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
 
-use super::base::blobs;
-use super::lifecycle::{jobs, results};
+use super::base::access::require_self;
+use super::base::jobs::unfinished_job;
+use super::lifecycle::{blobs, jobs, results, trust};
 use super::{builtin, deletion, tasks};
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -47,7 +48,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
         Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
         Event::UserConsentSet(e) => {
-            super::consent::require_self(world, by, Some(e.user))?;
+            require_self(world, by, Some(e.user))?;
             world.agents.require_provider(e.provider)
         }
         Event::AgentClaimed(e) => super::consent::admit_claim(world, by, e),
@@ -67,7 +68,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::AgentUndrained(_)
         | Event::AgentLost(_) => world.agents.admit(event, at),
         Event::PoolPolled(e) => {
-            super::consent::require_self(world, by, e.spec.commands.named_owner())?;
+            require_self(world, by, e.spec.commands.named_owner())?;
             world.agents.admit(event, at)
         }
         Event::AgentKeyReplaced(e) => {
@@ -94,7 +95,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
 
         Event::JobSubmitted(e) => jobs::admit::submitted(world, by, e, adapters),
         Event::JobChanged(e) => jobs::admit::changed(world, by, e, at),
-        Event::JobCancelRequested(e) => jobs::admit::unfinished_job(world, by, e.job, "cancel the job").map(drop),
+        Event::JobCancelRequested(e) => unfinished_job(world, by, e.job, "cancel the job").map(drop),
         Event::EffectStarted(e) => jobs::admit::effect_started(world, e),
         Event::EffectFailed(e) => jobs::admit::effect_failed(world, e),
         Event::JobInputsListed(e) => blobs::admit_listed(world, e),
@@ -111,7 +112,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::ResultReceived(e) => results::admit::received(world, e),
         Event::ResultsSigned(e) => not_removed(e.agent).and_then(|()| results::admit::signed(world, e)),
-        Event::CheckpointReceived(e) => results::admit::checkpoint(world, e, adapters),
+        Event::CheckpointReceived(e) => builtin::checkpoints::admit(world, e, adapters),
         Event::ShardReportedFailed(e) => results::admit::failure(world, e),
         Event::AttemptLogged(e) => results::admit::attempt_log(world, e),
 
@@ -124,7 +125,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::TasksResumed(e) => tasks::resumption::admit_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::admit_salvage(world, e),
 
-        Event::TrustLevelRequested(e) => builtin::trust::admit_request(world, e),
+        Event::TrustLevelRequested(e) => trust::admit_request(world, e),
         Event::VerificationChanged(e) => {
             let is_sorted = !e.settings.is_empty() && e.settings.is_sorted_by(|a, b| a.0 < b.0);
             let are_in_range = e.settings.iter().all(|(setting, value)| setting.range().contains(value));

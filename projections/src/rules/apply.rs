@@ -1,10 +1,10 @@
 //! Routes each event to the subsystems that it concerns.
 
-use super::base::{agents, blobs, payments};
-use super::builtin::{recall, spot_checks, trust};
-use super::lifecycle::{jobs, outages, results, scheduling};
-use super::tasks::metering;
-use super::{pools, tasks};
+use super::base::jobs::enforce_shard_quota;
+use super::base::trust::set_level;
+use super::base::{agents, recall};
+use super::lifecycle::{blobs, credits, jobs, outages, results, scheduling, trust};
+use super::{builtin, execution, pools, task_leases, tasks};
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::{
@@ -66,7 +66,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.workers_mut().forget_project(e.project);
             world.verification.forget_project(e.project);
             world.tenants.apply(event, now.index);
-            payments::apply(world, event, adapters);
+            credits::apply(world, event, adapters);
         }
         Event::ProjectChanged(e) => {
             world.tenants.apply(event, now.index);
@@ -74,7 +74,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::QuotaSet(e) => {
             world.tenants.apply(event, now.index);
-            jobs::apply::enforce_shard_quota(world, e.project);
+            enforce_shard_quota(world, e.project);
             jobs::funding::refresh(world, e.project);
         }
 
@@ -95,10 +95,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.connect(e, &world.cluster, now);
             agents::availability_changed(world, e.agent);
             pools::agent_joined(world, e);
-            trust::joined(world, e.agent);
+            builtin::trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
-            scheduling::crashes::survived(world, e);
-            tasks::in_place::agent_joined(world, e);
+            tasks::vanishing::survived(world, e);
+            task_leases::end_after_restart(world, e);
             tasks::resumption::agent_joined(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
@@ -171,31 +171,38 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             e.tasks.iter().for_each(|task| world.scheduler.request_cancellation(e.job, task, now.index))
         }
         Event::TasksCancelled(e) => tasks::cancel::cancelled(world, e),
-        Event::AttemptsObserved(e) => tasks::phases::observed(world, e),
+        Event::AttemptsObserved(e) => task_leases::observed(world, e),
         Event::AttemptSaving(e) => tasks::resumption::saving(world, e),
         Event::TasksResumed(e) => tasks::resumption::apply_part(world, e),
         Event::AttemptSalvaged(e) => tasks::interruptions::salvaged(world, e, adapters),
 
         Event::ResultReceived(e) => results::apply::received(world, e, adapters),
-        Event::ResultAccepted(e) => results::apply::accepted(world, e, adapters),
+        Event::ResultAccepted(e) => execution::results_accepted(world, e, adapters),
         Event::ResultRejected(e) => results::apply::rejected(world, e),
         Event::ResultsSigned(e) => results::apply::signed(world, e, adapters),
         Event::CheckpointReceived(e) => world.aggregation.partial_shards_mut().set_checkpoint(e, now.index),
-        Event::ShardResumed(e) => results::apply::resumed(world, e, adapters),
+        Event::ShardResumed(e) => builtin::checkpoints::resumed(world, e, adapters),
 
         Event::VerificationChanged(e) => world.verification.change_settings(e),
-        Event::SpotCheckChosen(e) => spot_checks::chosen(world, e),
-        Event::SpotCheckAbandoned(e) => spot_checks::abandoned(world, e),
-        Event::ShardVerified(e) => spot_checks::verified(world, e),
+        Event::SpotCheckChosen(e) => builtin::spot_checks::chosen(world, e),
+        Event::SpotCheckAbandoned(e) => builtin::spot_checks::abandoned(world, e),
+        Event::ShardVerified(e) => builtin::spot_checks::verified(world, e),
         Event::TrustLevelRequested(e) => trust::requested(world, e),
-        Event::AgentProvenWrong(e) => trust::proven_wrong(world, e),
+        Event::AgentProvenWrong(e) => builtin::trust::proven_wrong(world, e),
         Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
-        Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
+        Event::AgentReleased(e) => set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
-        Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
-        Event::ResultsDoubted(e) => super::builtin::doubts::doubted(world, e),
-        Event::ShardSkipped(e) => recall::skipped(world, e),
-        Event::StagesCompared(e) => recall::stages_compared(world, e),
+        Event::ProviderSuspended(e) => builtin::trust::provider_suspended(world, e),
+        Event::ResultsDoubted(e) => builtin::doubts::doubted(world, e),
+        Event::ShardSkipped(e) => builtin::recall::skipped(world, e),
+        Event::StagesCompared(e) => {
+            builtin::recall::stages_compared(world, e);
+            if e.changed.is_some() {
+                // The discarded stages have freed accumulator memory, for which other jobs may be waiting.
+                jobs::funding::refresh(world, world.jobs[e.job].project());
+            }
+            builtin::spot_checks::try_finish_stage(world, e.job);
+        }
 
         Event::ReviewSettled(e) => tasks::reviews::settled(world, e),
         Event::PricesChanged(_)
@@ -212,7 +219,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::CreditShared(_)
         | Event::PayoutRequested(_)
         | Event::PayoutConfirmed(_)
-        | Event::PayoutReturned(_) => payments::apply(world, event, adapters),
+        | Event::PayoutReturned(_) => credits::apply(world, event, adapters),
     }
 
     // Skip a job that has retired from the state. Events can still name it, as when a result arrives late.
@@ -221,7 +228,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     {
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);
-        metering::refresh(world, job);
+        jobs::funding::refresh_escrow(world, job);
         if world.jobs[job].concurrency_room().is_some() {
             world.scheduler.update_job(job, &world.jobs[job], &world.cluster);
         }

@@ -3,8 +3,9 @@
 //! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so it is rarely refused. If a task
 //! is, it runs again. The rules read the shortage from the state, so no agent can hold a job back by claiming one.
 
+use super::execution;
 use crate::adapter::Adapters;
-use crate::jobs::{Job, QuotaWait};
+use crate::jobs::QuotaWait;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{JobId, ProjectId};
@@ -26,16 +27,10 @@ pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>,
 
 fn refresh_job(world: &mut World, id: JobId, adapters: &dyn Adapters) {
     let Some(job) = world.jobs.unfinished(id) else { return };
-    // A built-in job frees its intermediate files only by ending, so it waits from its submission or not at all.
-    let is_unstarted = job.blob_quota.is_awaited || id == JobId::from_event(world.batch.index);
-    let may_wait = job.has_tasks() || (is_unstarted && may_use_files(job, adapters));
+    let may_wait = execution::waits_for_blob_quota(world, id, adapters);
     let must_wait = may_wait && world.tenants[job.project()].is_blob_quota_full;
     if must_wait != job.blob_quota.is_awaited {
         world.jobs.set_blob_quota(id, QuotaWait { is_awaited: must_wait, changed: world.batch.index });
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
     }
-}
-
-fn may_use_files(job: &Job, adapters: &dyn Adapters) -> bool {
-    job.stages.last().is_none_or(|stage| job.uses_blobs(stage, job.adapter(adapters)))
 }

@@ -1,11 +1,10 @@
 //! A project's consent to the providers that may run its tasks, and a user's to the agents that get their environment.
 
+use super::base::access::require_self;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::collections::BTreeSet;
-use forge_event::{
-    AgentClaimed, AgentCleared, JobId, Permission, ProjectConsentSet, ProviderId, RequestOrigin, UserConsentSet, UserId,
-};
+use forge_event::{AgentClaimed, AgentCleared, JobId, ProjectConsentSet, ProviderId, RequestOrigin, UserConsentSet};
 
 /// Maximum number of providers that one project can allow.
 const ALLOWED_PROVIDERS_MAX: usize = 1024;
@@ -34,15 +33,6 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     if !e.is_allowed {
         withdraw(world, e.provider, world.jobs.of_project_from(e.project, JobId(0)).collect());
     }
-}
-
-/// Checks that a request comes from `user`. Nobody can speak for another user's environment or machines.
-pub(super) fn require_self(world: &World, by: Option<&RequestOrigin>, user: Option<UserId>) -> Admitted {
-    let Some(user) = user else { return Ok(()) };
-    ensure(world.tenants.user_of(by.and_then(|by| by.key)) == Some(user), || Rejection::Forbidden {
-        permission: Permission::SubmitJobs,
-        reason: alloc::format!("only {user} decides what runs in place as {user}, and where"),
-    })
 }
 
 /// Checks that a user claims an agent which names them as its owner.

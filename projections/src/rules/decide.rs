@@ -1,11 +1,9 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
 use super::base::decider::{Agenda, Decider};
-use super::base::{agents, payments};
-use super::builtin::{assign, recall, spot_checks, trust, verdicts};
-use super::lifecycle::{jobs, outages, results, scheduling};
-use super::tasks;
-use super::tasks::metering;
+use super::base::{agents, payments, recall};
+use super::lifecycle::{jobs, outages, results, scheduling, trust};
+use super::{builtin, task_leases, tasks};
 use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
@@ -37,14 +35,14 @@ fn respond_to_facts(d: &mut Decider<'_>) {
     tasks::interruptions::refuse_preemptions(d);
     results::decide::accept_or_reject(d);
     scheduling::revoke::lost_races(d);
-    metering::cover_unpaid(d);
-    scheduling::retry::requeue_ended_leases(d);
+    tasks::metering::cover_unpaid(d);
+    scheduling::revoke::requeue_ended_leases(d);
     tasks::attempts::abandon_crashing(d);
-    verdicts::judge_answers(d);
+    builtin::verdicts::judge_answers(d);
     trust::grant_requests(d);
-    trust::suspend_arrivals(d);
-    trust::quarantine_failing_agents(d);
-    spot_checks::open_chosen(d);
+    builtin::trust::suspend_arrivals(d);
+    builtin::trust::quarantine_failing_agents(d);
+    builtin::spot_checks::open_chosen(d);
     jobs::decide::successes(d);
     jobs::decide::cancellations(d);
     jobs::decide::failures(d);
@@ -61,7 +59,7 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::Readmission, tasks::consequences::readmit_due);
     d.step(Step::TaskRetries, tasks::verdicts::settle);
     d.step(Step::TaskRetries, tasks::consequences::set_aside_outliers);
-    d.step(Step::TaskCancellation, tasks::cancel::cancel_requested);
+    d.step(Step::TaskCancellation, task_leases::cancel_requested);
     d.step(Step::TaskFailures, tasks::rows::end_jobs);
     d.step(Step::LeaseCleanup, scheduling::revoke::leases_of_finished_jobs);
     d.step(Step::Recalls, recall::requeue_recalled);
@@ -72,9 +70,9 @@ fn move_credits(d: &mut Decider<'_>) {
     jobs::decide::admissions(d);
     d.step(Step::Funding, jobs::decide::fund_waiting);
     payments::pay(d, None);
-    d.step(Step::TopUps, metering::top_up_due);
-    tasks::reviews::refund(d);
-    metering::settle(d);
+    d.step(Step::TopUps, task_leases::top_up_or_stop);
+    payments::refund(d);
+    tasks::metering::settle(d);
     payments::forfeit_holdback(d);
     d.step(Step::Holdback, payments::release_holdback);
     d.step(Step::AgentExpiry, agents::forget_expired);
@@ -84,10 +82,10 @@ fn move_credits(d: &mut Decider<'_>) {
 ///
 /// Recalls and forfeits run again here, because abandoning a spot check can settle a dispute.
 fn assign_work(d: &mut Decider<'_>) {
-    tasks::interruptions::restore(d);
+    task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
         scheduling::serve::serve_queue(d, |d| {
-            d.step(Step::SpotChecks, assign::assign_spot_checks);
+            d.step(Step::SpotChecks, builtin::assign::assign_spot_checks);
             d.step(Step::Recalls, recall::requeue_recalled);
             d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
         });
@@ -104,14 +102,14 @@ fn assign_work(d: &mut Decider<'_>) {
 fn follow_up(d: &mut Decider<'_>) {
     // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
-    spot_checks::open_chosen(d);
+    builtin::spot_checks::open_chosen(d);
     // Assignments may have used up a job's escrow.
     let index_before_settling = d.world.batch.index;
-    metering::settle(d);
+    tasks::metering::settle(d);
     // A job that has just been funded gets its leases in the next batch.
     d.defer_if(d.world.batch.index != index_before_settling);
     // This follows the other steps, because any step may close a job's last spot check.
-    d.step(Step::Recalls, recall::compare_stages);
+    d.step(Step::Recalls, builtin::recall::compare_stages);
     // Fail dependent jobs this late because any earlier step may have failed their dependency. They have neither leases
     // nor credits yet, so no earlier step has to run again for them.
     d.step(Step::Dependencies, jobs::dependencies::fail_unmet);

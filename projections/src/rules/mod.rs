@@ -17,34 +17,37 @@ mod builtin;
 mod consent;
 mod decide;
 mod deletion;
+mod execution;
 mod faults;
 mod lifecycle;
 mod permissions;
 mod pools;
 mod provider_keys;
+mod task_leases;
 mod tasks;
 mod upgrades;
 mod users;
 
+pub use base::candidates::Objection;
 pub use base::decider::Agenda;
 pub(crate) use base::obstacle::Obstacle;
-pub use builtin::recall::recall_results;
+pub(crate) use builtin::pricing::{stage_cost, stage_price};
 pub use deletion::undeletable;
+pub use execution::recall_results;
+pub(crate) use execution::reservation;
 pub use lifecycle::jobs::admit::{
     REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_project_limits, check_verifiable,
 };
-pub use lifecycle::jobs::dependencies::check_dependency;
-pub(crate) use lifecycle::jobs::funding::{reservation, stage_cost, stage_price};
-pub use lifecycle::scheduling::objections::{Objection, objections};
+pub use lifecycle::jobs::dependencies::{check_dependency, require_ordinary};
+pub use lifecycle::scheduling::objections::objections;
 pub(crate) use tasks::escrow::Escrow;
 pub use tasks::escrow::UNOBSERVED_TIME_MAX;
-pub use upgrades::{leader_started, require_ordinary};
+pub use upgrades::{Incompatible, leader_started};
 
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection};
 use crate::tenants::next_midnight;
 use crate::world::{EventMetadata, World};
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::codec::EventSpans;
 use forge_event::{
@@ -57,23 +60,6 @@ use forge_event::{
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
 pub const RULES_VERSION: RulesVersion = RulesVersion(42);
-
-/// Why this build cannot continue a log.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Incompatible {
-    #[error(
-        "the state has format {found} (release {release}), but this build reads only format {supported} and the one \
-         before it"
-    )]
-    Format { found: u8, release: String, supported: u8 },
-    #[error("a batch of the old format follows the barrier of an upgrade")]
-    AfterBarrier,
-    #[error(
-        "job {job} needs version {version} of the `{kind}` adapter, which this release does not have; let the job \
-         finish, or cancel it, under the release that accepted it"
-    )]
-    Adapter { job: JobId, kind: String, version: u16 },
-}
 
 fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Result<(), Incompatible> {
     let missing = || Incompatible::Adapter { job, kind: e.kind.clone(), version: e.adapter_version };

@@ -3,18 +3,35 @@
 //! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
 
-use super::Incompatible;
+use super::tasks;
 use crate::adapter::Adapters;
-use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::scheduler::{Rerun, ShardState};
 use crate::world::World;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
     Event, EventBatch, EventIndex, JobCancelRequested, JobId, LeaderStarted, NodeId, RELEASE, RequeueReason, Run,
     ShardIndex, Term, UpgradeStarted,
 };
+
+/// Why this build cannot continue a log.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Incompatible {
+    #[error(
+        "the state has format {found} (release {release}), but this build reads only format {supported} and the one \
+         before it"
+    )]
+    Format { found: u8, release: String, supported: u8 },
+    #[error("a batch of the old format follows the barrier of an upgrade")]
+    AfterBarrier,
+    #[error(
+        "job {job} needs version {version} of the `{kind}` adapter, which this release does not have; let the job \
+         finish, or cancel it, under the release that accepted it"
+    )]
+    Adapter { job: JobId, kind: String, version: u16 },
+}
 
 /// Returns the fact with which a node of this build begins its term.
 pub fn leader_started(node: NodeId, term: Term) -> LeaderStarted {
@@ -121,7 +138,10 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     });
     if let Some(computed) = job.task_verification().map(|verification| verification.computed.clone()) {
         world.verification.spot_checks_mut().drop_imported(id);
-        super::builtin::recall::rerun(world, id, computed);
+        if !computed.is_empty() {
+            world.verification.spot_checks_mut().forget(id, |task| computed.contains(task));
+        }
+        tasks::recall::rerun(world, id, &computed);
     }
 }
 
@@ -133,14 +153,4 @@ fn cancel_rechecks(world: &mut World) {
         let reason = Some("rechecks have been removed; run the original job with verification".into());
         world.jobs.request_cancellation(&JobCancelRequested { job, reason }, world.batch.index);
     }
-}
-
-/// Checks that another job may be made from this one, or may read its results. `action` describes that in the error.
-///
-/// # Errors
-/// [`Rejection::InvalidTransition`] if the job is an imported recheck, which has results for only some of its tasks.
-pub fn require_ordinary(id: JobId, job: &Job, action: &str) -> Admitted {
-    let Some(recheck) = &job.submitted.recheck else { return Ok(()) };
-    let reason = format!("{id} is a recheck, which ran only a sample of its tasks; use {} instead", recheck.job);
-    Err(Rejection::invalid_transition(action, reason))
 }

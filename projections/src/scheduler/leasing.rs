@@ -413,7 +413,7 @@ impl Scheduler {
 
     /// Ends leases without a result, and reports the events that granted them.
     ///
-    /// Returns `false` if they were spot checks. Otherwise notes the shards that have to be requeued, which excludes
+    /// Unless they were spot checks, it notes the shards that have to be requeued, which excludes
     /// those of a finished job and those that another agent is still working on.
     pub(crate) fn fail(
         &mut self,
@@ -422,7 +422,7 @@ impl Scheduler {
         job: &Job,
         cluster: &Cluster,
         granted_by: impl FnMut(EventIndex),
-    ) -> bool {
+    ) {
         let LeaseFailure { reason, reported, blames_agent, cause } = failure;
         let released = self.release(end, granted_by);
         self.free(end, &released, |worker| {
@@ -431,7 +431,7 @@ impl Scheduler {
             }
         });
         if !released.is_work || job.ended.is_some() {
-            return released.is_work;
+            return;
         }
         let mut to_requeue = Runs::default();
         for shard in end.shards.iter() {
@@ -454,6 +454,5 @@ impl Scheduler {
             let requeue = ShardRequeued { job: end.job, shards: to_requeue, reason, attempt: end.attempt };
             self.notes.ended_leases.push_back(EndedLease { agent: end.agent, requeue, reported, cause });
         }
-        true
     }
 }

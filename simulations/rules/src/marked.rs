@@ -3,7 +3,7 @@
 use forge_event::{FailureCode, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
 };
 use serde_json::Value;
 
@@ -54,8 +54,8 @@ impl Adapter for Marked {
         1
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, value: &Value, _: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -3,7 +3,8 @@
 use forge_api::job::Job;
 use forge_api::{Code, Problem, agent, key, page, project, submit};
 use forge_contract::adapter::{
-    Accumulator, Adapter, Adapters, Blobs, CheckedSpec, Fault, JobProgress, Plan, PlanHints, Reducer, SpecFault,
+    Accumulator, Adapter, Adapters, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Plan, PlanHints, Reducer,
+    SpecFault,
 };
 use forge_contract::{FieldFault, Rejection};
 use forge_event::{Credits, FailureCode, JobId, KeyId, Limits, ProjectId, Scope, ShardIndex, Timestamp, Verify};
@@ -21,8 +22,8 @@ impl Adapter for NullAdapter {
         1
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let fault = |pointer: &str, code| SpecFault { pointer: pointer.into(), code, detail: "no".into(), fix: None };

@@ -36,8 +36,8 @@ use alloc::vec::Vec;
 use cholesky::CholeskyStage;
 use factor::Conditioning;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, FinishedStage, JobProgress, Metadata, Plan, PlanHints,
-    Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, FinishedStage, JobProgress, Metadata, Plan,
+    PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use grid::Grid;
@@ -113,8 +113,8 @@ impl Adapter for Blas {
         4
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

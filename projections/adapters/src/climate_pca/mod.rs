@@ -50,8 +50,8 @@ use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, Reliance,
-    ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Metadata, Plan, PlanHints,
+    Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use serde_json::Value;
@@ -119,8 +119,8 @@ impl Adapter for ClimatePca {
         7
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -42,7 +42,7 @@ pub use access::InputAccess;
 pub use client::{ClientFolder, ClientPaths};
 pub use contents::{CallHasher, CallSum, CallSums};
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
-pub use forge_contract::adapter::{EntryKind, Parameter, Slice, TreeEntry};
+pub use forge_contract::adapter::{EntryKind, ExecutionModel, Parameter, Slice, TreeEntry};
 pub use grid::Grid;
 pub use manifest::InputFile;
 pub use options::{LOG_BYTES_MAX, TIME_LIMIT_MAX, TaskOptions, WRITABLE, is_volume_name};
@@ -241,8 +241,8 @@ impl Adapter for Command {
         verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
     }
 
-    fn tasks(&self) -> Option<&dyn TaskAdapter> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::Tasks(self)
     }
 }
 

@@ -34,8 +34,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use codec::Word;
 use forge_contract::adapter::{
-    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints,
-    Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
+    self, Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, ExecutionPolicy, Fault, JobProgress, Metadata,
+    Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use serde_json::Value;
@@ -110,8 +110,8 @@ impl Adapter for Ffmpeg {
         6
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -34,8 +34,8 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
-    SpecFault, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer,
+    ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::limits::{CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
@@ -62,8 +62,8 @@ impl Adapter for MonteCarlo {
         4
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -12,7 +12,8 @@ use crate::json;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, SpecFault,
+    Accumulator, Adapter, Blobs, CheckedSpec, ExecutionModel, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer,
+    SpecFault,
 };
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{FailureCode, ShardIndex};
@@ -90,8 +91,8 @@ impl Adapter for Null {
         1
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::BuiltIn(self)
     }
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {

@@ -32,8 +32,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{
-    Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
-    Product, ProgramId, SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskResults, UploadLimit,
+    Adapter, Blobs, CheckedSpec, Column, ExecutionModel, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan,
+    PlanHints, Product, ProgramId, SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskResults,
+    UploadLimit,
 };
 use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use result::PythonResult;
@@ -268,8 +269,8 @@ impl Adapter for Python {
         verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
     }
 
-    fn tasks(&self) -> Option<&dyn TaskAdapter> {
-        Some(self)
+    fn model(&self) -> ExecutionModel<'_> {
+        ExecutionModel::Tasks(self)
     }
 }
 

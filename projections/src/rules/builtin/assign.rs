@@ -8,7 +8,7 @@ use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::scheduling::assign::{agents_to_withhold, assign, may_use};
+use crate::rules::base::leases::{Assignment, agents_to_withhold, grant, may_use};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -43,7 +43,7 @@ impl Pending {
     fn flush(&mut self, d: &mut Decider<'_>) {
         for ((job, _, agent, attempt), shards) in core::mem::take(self).shards {
             let role = if d.world.agents[agent].anchor { Role::Anchor } else { Role::SpotCheck };
-            assign(d, job, agent, Runs::unsorted(shards), attempt, role);
+            grant(d, Assignment { job, agent, shards: Runs::unsorted(shards), batch_size: 1, attempt, role });
         }
     }
 }

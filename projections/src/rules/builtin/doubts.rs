@@ -9,16 +9,24 @@ use super::spot_checks;
 use super::spot_checks::RECHECKS_MAX;
 use crate::jobs::JobState;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::jobs::fail;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{AgentId, EffectFailure, EffectId, Failure, JobId, ResultsDoubted, Runs, ShardIndex, Verify};
 
+/// Fails a job unless a wrong result may have caused the failure.
+pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
+    if !investigate(d, job, &failure) {
+        fail(d, job, failure);
+    }
+}
+
 /// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
-pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
+fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let world = &*d.world;
-    let Some(job) = world.jobs.unfinished(id).filter(|job| !job.has_tasks() && job.hold.is_some()) else {
+    let Some(job) = world.jobs.unfinished(id).filter(|job| job.hold.is_some()) else {
         return false;
     };
     // Only shards before `end` can be to blame and, if the failure names any, only those.

@@ -7,9 +7,16 @@
 //! Clients' own programs are checked by [`tasks`](super::tasks) instead.
 
 pub mod assign;
+pub mod billing;
+pub mod builds;
+pub mod checkpoints;
 pub mod doubts;
+pub mod jobs;
 pub mod outsiders;
+pub mod pricing;
 pub mod recall;
+pub mod results;
+pub mod retries;
 pub mod sampling;
 pub mod spot_checks;
 pub mod trust;

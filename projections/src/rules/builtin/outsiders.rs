@@ -4,17 +4,13 @@
 //! have, or on the moment that it picks for its delivery.
 
 use crate::demand::Demand;
-use crate::jobs::Job;
-use crate::rules::lifecycle::scheduling::retry::failed_by;
+use crate::rules::base::candidates::availability;
+use crate::rules::base::history::failed_by;
 use crate::world::World;
 use alloc::borrow::Cow;
-use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex, Timestamp, Verify};
-
-/// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
-const ABSENCE_MAX: DurationMs = DurationMs(300_000);
+use forge_event::{AgentId, JobId, ProviderId, Resources, ShardIndex, Timestamp};
 
 /// Returns whether `witness` is independent enough to confirm the results of `agent`.
 pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
@@ -52,22 +48,6 @@ pub fn available<'w>(
     present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.workers().meets(*id, demand))
 }
 
-/// Returns an agent's entry in [`available`], if it is present or the job still waits for it.
-pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, Option<Timestamp>)> {
-    let agent = &world.agents[id];
-    // A drained agent counts as absent from the time of its drain, even while it is connected.
-    let absent_since = match (agent.session, &agent.drain) {
-        (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
-        (None, _) => {
-            // A job does not wait for an agent that was lost before its submission.
-            let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
-            Some(world.cluster.time_of(lost.since))
-        }
-    };
-    let until = absent_since.map(|since| since.after(ABSENCE_MAX));
-    until.is_none_or(|until| world.at < until).then_some((id, until))
-}
-
 /// Returns whether an outsider could confirm an agent's result for a shard.
 pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
     available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
@@ -78,61 +58,6 @@ pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent
     let job = &world.jobs[id];
     job.is_critical()
         || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
-}
-
-/// Returns an agent's builds of the software that a job requires.
-pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w String> {
-    world.agents[agent].builds_for(&job.submitted.requirements).collect()
-}
-
-/// How well the agents that share a set of builds can check each other's results, best first.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum BuildRank {
-    SettlesDisputes,
-    TwoProviders,
-    OneProvider { lacks_anchor: bool, provider: Option<ProviderId> },
-}
-
-/// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
-///
-/// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
-/// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
-/// `wake_at` is told when an absent agent stops counting.
-pub fn acceptable_builds<'w>(
-    world: &'w World,
-    id: JobId,
-    demand: &Demand,
-    wake_at: impl Fn(Timestamp),
-) -> Vec<Vec<&'w String>> {
-    let job = &world.jobs[id];
-    // For each set of builds, collect the providers that have it, and whether an anchor does.
-    let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
-    for (agent, until) in available(world, id, demand) {
-        let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
-        providers.insert(world.agents[agent].provider);
-        *has_anchor |= world.agents[agent].anchor;
-        if let Some(until) = until {
-            wake_at(until);
-        }
-    }
-    let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
-        let providers_needed = if !has_anchor {
-            3
-        } else if job.is_critical() {
-            2
-        } else {
-            1
-        };
-        if providers.len() >= providers_needed || job.submitted.verify == Some(Verify::None) {
-            BuildRank::SettlesDisputes
-        } else if providers.len() >= 2 {
-            BuildRank::TwoProviders
-        } else {
-            BuildRank::OneProvider { lacks_anchor: !has_anchor, provider: providers.first().copied() }
-        }
-    };
-    let best_rank = owners.values().map(rank).min();
-    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best_rank).map(|(builds, _)| builds).collect()
 }
 
 /// Returns the most of a resource that a shard can reserve without coming to depend on one provider.

@@ -1,47 +1,28 @@
 //! Taking a discredited agent's results out of unfinished jobs, and repairing the stages that were planned from them.
 
+use super::billing::refund_discarded_stages;
 use super::spot_checks;
 use crate::adapter::Adapters;
 use crate::aggregation::StageAccumulators;
 use crate::collections::ShardSet;
 use crate::jobs::{BoundStage, JobState, Progress};
 use crate::rules::base::decider::Decider;
-use crate::rules::base::payments::refund_discarded_stages;
-use crate::rules::lifecycle::jobs::apply::{add_evidence, advance};
-use crate::rules::lifecycle::jobs::decide::fail;
-use crate::rules::lifecycle::jobs::funding;
-use crate::rules::lifecycle::scheduling::retry::LAST_ATTEMPT;
+use crate::rules::base::jobs::advance;
+use crate::rules::base::recall::{is_recallable, mark_recalled, undo_progress};
 use crate::world::World;
 use alloc::vec::Vec;
-use forge_event::{
-    AgentId, Digest, Failure, JobId, RequeueReason, Run, Runs, ShardIndex, ShardRequeued, ShardSkipped, StagesCompared,
-};
-
-/// Maximum number of runs of recalled shards that one event requeues.
-const REQUEUED_RUNS_MAX: usize = 1024;
-
-/// Recalls what an agent has contributed to all unfinished jobs: its results, and its confirmations of other results.
-pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
-    spot_checks::recheck_witnessed(world, agent);
-    for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
-        recall_results(world, agent, job, adapters);
-    }
-}
+use forge_event::{AgentId, Digest, JobId, Run, Runs, ShardIndex, ShardSkipped, StagesCompared};
 
 /// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
-/// requeue their shards. Does nothing once the job has a result, or if its results cannot be verified.
+/// requeue their shards. Does nothing once the job has a result.
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
     world.working_on(id);
-    let Some(job) = world.jobs.unfinished(id) else { return };
-    if job.result.is_some() || job.hold.is_none() || !job.is_verifiable() {
+    if !is_recallable(world, id) {
         return;
     }
-    if job.has_tasks() {
-        return recall_rows(world, agent, id);
-    }
-    let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
+    let stages: Vec<u16> = world.jobs[id].valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
         world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
     }
@@ -68,22 +49,6 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         }
         rerun(world, id, dropped);
     }
-}
-
-/// Has the tasks of a verified job run again whose rows an agent has computed or confirmed.
-pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
-    if world.scheduler.track_records().get(id, agent).is_none() {
-        return;
-    }
-    let rows = world.scheduler.track_records_mut().update(id, agent, |record| {
-        record.has_contributed = false;
-        core::mem::take(&mut record.rows)
-    });
-    // Some of them may have been recalled already, because of another agent.
-    let computed = &world.jobs[id].task_verification().expect("the job is verified").computed;
-    let tasks = rows.runs().flat_map(|run| run.first..=run.last).filter(|task| computed.contains(*task));
-    let tasks = tasks.map(one).collect();
-    rerun(world, id, tasks);
 }
 
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
@@ -120,7 +85,7 @@ fn digest_of_results(stage: BoundStage<'_>, results: &StageAccumulators) -> Dige
 }
 
 /// Arranges for shards whose results were dropped to be run again.
-pub(crate) fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
+fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     if dropped.is_empty() {
         return;
     }
@@ -140,20 +105,10 @@ pub(crate) fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     }
     let shards = Runs(dropped.runs().collect());
     mark_recalled(world, id, &shards);
+    spot_checks::forget(world, id, &shards);
     if !shards.is_empty() {
-        world.jobs.end_effect(id);
-        world.jobs.advance(id, Progress::Unfolded, shards.count());
-        if world.jobs[id].has_tasks() {
-            world.jobs.recall_rows(id, &shards);
-        }
+        undo_progress(world, id, &shards);
     }
-}
-
-/// Notes that shards have to be requeued, and drops the spot checks of their results.
-fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
-    let last_attempt = world.scheduler.work(id).expect("the job is unfinished and admitted").last_attempt;
-    world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
-    spot_checks::forget(world, id, shards);
 }
 
 /// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the
@@ -162,36 +117,11 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
     let orphans: Vec<ShardIndex> =
         shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
     if !orphans.is_empty() {
-        mark_recalled(world, id, &Runs::unsorted(orphans));
+        let orphans = Runs::unsorted(orphans);
+        mark_recalled(world, id, &orphans);
+        spot_checks::forget(world, id, &orphans);
     }
     shards
-}
-
-/// Requeues recalled shards. A job gets the next portion once it has few unassigned runs left.
-pub fn requeue_recalled(d: &mut Decider<'_>) {
-    for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
-        d.working_on(job);
-        while !d.is_full()
-            && d.world.scheduler.work(job).is_some_and(|work| work.untouched().run_count() < REQUEUED_RUNS_MAX)
-            && let Some(recall) =
-                d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
-        {
-            let shards = Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect());
-            let attempt = recall.attempt;
-            d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
-            if attempt >= LAST_ATTEMPT {
-                fail(d, job, Failure::TooManyRecalls);
-            }
-        }
-    }
-}
-
-/// Puts recalled shards back into the queue.
-pub fn requeued(world: &mut World, e: &ShardRequeued) {
-    world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
-    world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
-    world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
-    add_evidence(world, e.job);
 }
 
 /// Counts shards as done without a result, and makes sure that their stage will be discarded.
@@ -257,7 +187,5 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
         // The stages that replace the discarded ones have to fit within the job's credit limit.
         let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
         world.jobs.discard_stages_after(e.job, changed_stage, held);
-        funding::refresh(world, project);
     }
-    spot_checks::try_finish_stage(world, e.job);
 }

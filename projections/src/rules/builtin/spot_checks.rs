@@ -1,14 +1,15 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
 use super::outsiders::{is_credible, is_outsider};
-use super::trust;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::trust::sync_lease_limit;
+use crate::scheduler::LeaseEnd;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, Elapsed, JobId, LeaseId, Runs, ShardVerified, SpotCheckAbandoned, SpotCheckChosen,
-    TrustLevel, VerificationSetting, Verify,
+    AbandonReason, AgentId, DurationMs, Elapsed, EventIndex, JobId, LeaseId, RequeueReason, Runs, ShardAssigned,
+    ShardVerified, SpotCheckAbandoned, SpotCheckChosen, TrustLevel, VerificationSetting, Verify,
 };
 
 /// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
@@ -69,6 +70,37 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     }
 }
 
+/// Records which agent is carrying out spot checks, if that is what these leases are for. `freed_by` is the event that
+/// gave the agent room for them.
+pub fn assigned(world: &mut World, e: &ShardAssigned, freed_by: EventIndex) {
+    if e.role.is_work() {
+        return;
+    }
+    for shard in e.shards.iter() {
+        let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
+        let opened_by = world.verification.spot_checks_mut().assign(e.agent, lease);
+        world.batch.because(opened_by.max(freed_by));
+    }
+}
+
+/// Lets other agents take over the spot checks whose leases are about to end without an answer. Leases for ordinary
+/// work are ignored.
+pub fn reopen_unanswered(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason) {
+    use RequeueReason::{Disallowed, HandedBack, HeldBack, Unfunded};
+    let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
+    if grant.expect("only live leases can end").role.is_work() {
+        return;
+    }
+    let now = world.now();
+    let had_no_chance = matches!(reason, HandedBack | HeldBack | Unfunded | Disallowed);
+    for lease in end.leases() {
+        world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
+        if had_no_chance {
+            world.verification.spot_checks_mut().excuse(lease);
+        }
+    }
+}
+
 /// Records a signed answer to a spot check.
 pub fn answered(world: &mut World, answer: SignedResult) {
     let now = world.now();
@@ -117,7 +149,7 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     let is_wrong = false;
     world.verification.record_outcome(&check.result, is_wrong);
     world.verification.trust_mut().record_confirmation(agent, is_independent);
-    trust::sync_lease_limit(world, agent);
+    sync_lease_limit(world, agent);
 }
 
 /// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
@@ -152,7 +184,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
         // If no other agent can check this agent's results, limiting its leases protects no one.
         if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
-            trust::sync_lease_limit(world, check.result.agent);
+            sync_lease_limit(world, check.result.agent);
         }
     }
     try_finish_stage(world, e.job);
@@ -169,9 +201,6 @@ pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
 pub fn try_finish_stage(world: &mut World, id: JobId) {
     let Some(job) = world.jobs.unfinished(id) else { return };
-    if job.has_tasks() {
-        return world.jobs.conclude(id, world.batch.index);
-    }
     if !job.is_complete() {
         return;
     }

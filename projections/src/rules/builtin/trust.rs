@@ -1,20 +1,16 @@
-//! Promoting, quarantining and removing agents.
+//! What spot checks and failed attempts do to the trust level of an agent, and of the other agents of its provider.
 
-use super::{recall, spot_checks};
-use crate::adapter::Adapters;
+use super::spot_checks;
 use crate::agents::{Agent, Lost};
-use crate::ledger::Refund;
-use crate::rejection::{Admitted, Rejection, check_name, ensure};
-use crate::rules::base::agents::{disconnect, restart_absence};
 use crate::rules::base::decider::Decider;
-use crate::scheduler::{EndedLease, Grace};
+use crate::scheduler::EndedLease;
 use crate::verification::Reputation;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::VerificationSetting::{QuarantinedAfter, ReleasedAfter, TrustedAfter};
 use forge_event::{
-    AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, AgentRemoved, Blame, DurationMs, ProviderSuspended,
-    RequeueReason, ShardRequeued, TrustLevel, TrustLevelRequested, TrustReason,
+    AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, Blame, DurationMs, ProviderSuspended, RequeueReason,
+    ShardRequeued, TrustLevel, TrustReason,
 };
 
 /// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong.
@@ -29,50 +25,6 @@ const SUSPECTS_MAX: usize = 1024;
 /// When an agent is proven wrong, its provider's other agents are quarantined, except those that have been offline for
 /// longer than this. They may never return, and their held earnings would stay frozen.
 const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
-
-/// Checks an operator's request to change an agent's trust level.
-pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
-    let reputation = world.verification.trust().get(e.agent).ok_or_else(|| Rejection::not_found(e.agent))?;
-    check_name("/reason", &e.reason)?;
-    ensure(e.dishonest || !e.refund, || Rejection::out_of_range("/refund", "requires `dishonest`"))?;
-    let (action, reason) = match (reputation.trust_level, e.to) {
-        (_, TrustLevel::Removed) if e.dishonest => return Ok(()),
-        (TrustLevel::Removed, _) => ("change the agent's trust level", "it has been removed permanently"),
-        (TrustLevel::Quarantined, TrustLevel::Quarantined) => ("quarantine the agent", "it is already quarantined"),
-        (TrustLevel::Quarantined, _) | (_, TrustLevel::Quarantined | TrustLevel::Removed) => return Ok(()),
-        _ => ("release the agent", "it is not quarantined"),
-    };
-    Err(Rejection::invalid_transition(action, reason))
-}
-
-/// Notes an operator's request, and records the verdict that comes with it.
-pub fn requested(world: &mut World, e: &TrustLevelRequested) {
-    let index = world.batch.index;
-    world.verification.trust_mut().request_level(e, index);
-    if e.dishonest {
-        world.verification.trust_mut().record_verdict(e.agent, index);
-    }
-    if e.refund {
-        world.ledger.request_refund(Refund { agent: e.agent, only: None, cause: index });
-    }
-}
-
-/// Changes an agent's trust level, and records why.
-pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: TrustReason) {
-    let trust = world.verification.trust();
-    let (change, cause) = trust.describe_change(agent, reason, world.verification.spot_checks(), world.now());
-    world.batch.because(cause);
-    world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
-    world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_holdback_frozen());
-    sync_lease_limit(world, agent);
-    restart_absence(world, agent);
-}
-
-/// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
-pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
-    let reputation = &world.verification.trust()[agent];
-    world.scheduler.workers_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());
-}
 
 /// Records the proof that an agent's result was wrong.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
@@ -92,38 +44,12 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     spot_checks::recheck_witnessed(world, e.agent);
 }
 
-/// Quarantines an agent, and recalls its results if the reason casts doubt on them.
-pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapters) {
-    set_level(world, e.agent, TrustLevel::Quarantined, e.reason);
-    if e.reason.is_dispute() {
-        world.verification.record_lost_dispute();
-    }
-    if e.reason == TrustReason::Refuted {
-        // A refuted agent forfeits its holdback, or its wrong results would be paid for once it leaves quarantine.
-        world.verification.trust_mut().record_verdict(e.agent, world.batch.index);
-    }
-    if e.reason.is_dispute() || matches!(e.reason, TrustReason::Suspended | TrustReason::InvalidResult) {
-        recall::recall_everything(world, e.agent, adapters);
-    }
-}
-
-/// Disconnects a removed agent and recalls its results.
-pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
-    set_level(world, e.agent, TrustLevel::Removed, e.reason);
-    world.agents.retire_anchor(e.agent);
-    disconnect(world, e.agent, Grace::None);
-    recall::recall_everything(world, e.agent, adapters);
-}
-
 /// Counts an attempt without a result against its agent, if the agent is to blame.
-///
-/// Tasks never count, because a client could make them fail on purpose.
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let agent = &world.agents[ended.agent];
     let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
     // Anchors are exempt, because failures lead to quarantine, and a quarantined anchor could not settle disputes.
-    let is_exempt =
-        world.jobs[*job].has_tasks() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+    let is_exempt = agent.anchor || world.verification.trust()[ended.agent].is_suspect();
     if is_exempt || reason.ending().blame != Blame::Agent {
         return;
     }
@@ -132,20 +58,6 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     } else {
         let probe_after = world.verification.setting(QuarantinedAfter);
         world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);
-    }
-}
-
-/// Carries out what operators have requested in this batch.
-pub fn grant_requests(d: &mut Decider<'_>) {
-    for TrustLevelRequested { agent, to, .. } in d.world.verification.trust().requests() {
-        let reason = TrustReason::Requested;
-        match to {
-            // The agent was proven wrong earlier in this batch, or the request only adds a verdict to its removal.
-            _ if d.world.verification.trust().is_removed(agent) => {}
-            TrustLevel::Removed => d.emit(AgentRemoved { agent, reason }),
-            TrustLevel::Quarantined => d.emit(AgentQuarantined { agent, reason }),
-            TrustLevel::Probation | TrustLevel::Trusted => d.emit(AgentReleased { agent, to, reason }),
-        }
     }
 }
 

@@ -7,7 +7,7 @@ use super::assign::Eligibility;
 use super::outsiders::{is_credible, is_outsider, provider_of};
 use super::trust;
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::decide::fail;
+use crate::rules::base::jobs::fail;
 use crate::verification::{SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -7,9 +7,10 @@
 use crate::agents::{Pool, PoolState, Sample};
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
+use crate::rules::base::jobs::startable_shards;
 use crate::rules::builtin::assign::Eligibility;
 use crate::rules::builtin::outsiders::demand_of_check;
-use crate::rules::lifecycle::jobs::apply::startable_shards;
+use crate::rules::execution;
 use crate::rules::lifecycle::scheduling::assign::startable_count;
 use crate::rules::tasks::witnesses;
 use crate::scheduler::{JobWork, Part, Position, Room};
@@ -282,15 +283,7 @@ fn slots_per_machine(sample: &Sample, demand: &Demand) -> u64 {
 fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) -> u64 {
     let job = &world.jobs[id];
     let grants = || world.scheduler.leases().of_job(id);
-    let lease_ms = match job.tasks() {
-        Some(tasks) if tasks.times.is_empty() => u64::MAX,
-        Some(tasks) => tasks.times.typical().0,
-        None => {
-            let measured =
-                grants().next().map(|(agent, _)| world.scheduler.expected_ns(job, agent, job.shard_cost_ns()));
-            measured.unwrap_or(job.shard_cost_ns()) / 1_000_000
-        }
-    };
+    let lease_ms = execution::typical_lease_ms(world, id);
     if lease_ms >= worthwhile_ms {
         return u64::MAX;
     }

@@ -1,20 +1,59 @@
-//! Giving up on tasks that no agent can run.
+//! Retrying tasks whose attempt has ended without a result, and giving up on those that no agent can run.
+//!
+//! Unlike a shard of a built-in kind, a task fails alone, and its job carries on.
 
-use super::rows;
-use crate::jobs::Progress;
+use super::{in_place, rows, vanishing, witnesses};
+use crate::jobs::{Job, Progress};
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::apply::advance;
-use crate::rules::lifecycle::jobs::decide::fail;
+use crate::rules::base::jobs::{advance, fail};
+use crate::rules::base::retries::{FailureKind, LAST_ATTEMPT, has_reached_limit, is_permanent, may_fit_elsewhere};
 use crate::world::World;
 use forge_event::{
-    Abandonment, AgentId, Diagnostic, Failure, JobId, LeaseId, Runs, ShardAbandoned, ShardIndex, ShardRequeued,
+    Abandonment, AgentId, Diagnostic, Failure, JobId, LeaseId, RequeueReason, Runs, ShardAbandoned, ShardIndex,
+    ShardRequeued,
 };
 
 /// A job stops if this many of its first tasks are abandoned before any task has a result.
 const FIRST_TASK_COUNT: ShardIndex = 10;
 
+/// Requeues tasks after an attempt by `agent`, and gives up on those that have reached a limit.
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+    d.emit(e.clone());
+    if in_place::forbids_repeat(&d.world, &e, reported.as_ref()) {
+        let cause = Abandonment::InPlace(e.reason, reported);
+        return d.emit(ShardAbandoned { job: e.job, agent, shards: e.shards, cause });
+    }
+    if may_fit_elsewhere(&d.world, &e, agent, reported.as_ref()) {
+        return;
+    }
+    let failure = FailureKind {
+        is_permanent: is_permanent(d.world.jobs[e.job].adapter(d.adapters), reported.as_ref()),
+        // Whether a client's program can start depends on the machine.
+        depends_on_agent: matches!(e.reason, RequeueReason::Failed | RequeueReason::Rejected),
+    };
+    let shards = Runs::ascending(e.shards.iter().filter(|task| is_exhausted(&d.world, &e, *task, failure)));
+    if !shards.is_empty() {
+        abandon(d, ShardRequeued { shards, ..e }, agent, reported);
+    }
+}
+
+/// Returns whether a task that `e` has requeued gets no further attempt.
+fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: FailureKind) -> bool {
+    if e.attempt >= LAST_ATTEMPT {
+        return true;
+    }
+    // If the task has a result already, that result is judged once nobody else can be asked.
+    if !witnesses::camps(world, e.job, task).is_empty() {
+        return false;
+    }
+    if e.reason == RequeueReason::Revoked {
+        return vanishing::kills_its_machines(world, e.job, task);
+    }
+    has_reached_limit(world, e, task, failure)
+}
+
 /// Gives up on tasks that `e` has requeued after an attempt by `agent`.
-pub fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     let ShardRequeued { job: id, shards, reason, attempt } = e;
     let attempt = d.world.scheduler.history(id, shards.0[0].first).attempt_number(attempt);
     let cause = reported.map_or(Abandonment::Lost { attempt, reason }, Abandonment::Reported);
@@ -65,4 +104,12 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
         let attempt = world.scheduler.history(e.job, shard).last_attempt;
         rows::abandon(world, e.agent, LeaseId { job: e.job, shard, attempt }, e.cause.clone());
     }
+}
+
+/// Returns whether an agent may report tasks of this job as failed.
+///
+/// A finished job's escrow is released when the hub revokes the job's last lease, which would never happen if a failure
+/// ended that lease first.
+pub fn accepts_failure_reports(job: &Job) -> bool {
+    job.ended.is_none()
 }

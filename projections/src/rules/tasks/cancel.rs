@@ -7,16 +7,13 @@ use super::rows;
 use crate::jobs::Progress;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::admit::unfinished_job;
-use crate::rules::lifecycle::jobs::apply::advance;
-use crate::rules::lifecycle::scheduling::revoke;
+use crate::rules::base::jobs::{advance, unfinished_job};
 use crate::scheduler::ShardState;
 use crate::world::{RowOutcome, World};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, EventIndex, JobId, LeaseId, RequestOrigin, RevokeReason, Runs, ShardIndex, TasksCancelRequested,
-    TasksCancelled, limits,
+    AgentId, EventIndex, JobId, LeaseId, RequestOrigin, Runs, ShardIndex, TasksCancelRequested, TasksCancelled, limits,
 };
 
 /// Maximum number of pending requests of a job, and of the pieces into which cancelled tasks cut its queue.
@@ -51,39 +48,35 @@ pub fn request_for(world: &World, job: JobId, first: ShardIndex) -> Option<Event
     world.scheduler.cancellations().get(&(job, world.scheduler.work(job)?.batch_of(first).last)).copied()
 }
 
-/// Carries out the pending cancellations of tasks that can be stopped now.
-pub fn cancel_requested(d: &mut Decider<'_>) {
-    let mut jobs = Vec::from_iter(d.world.scheduler.cancellations().keys().map(|(job, _)| *job));
+/// Returns the jobs that have pending cancellations.
+pub fn jobs_with_requests(world: &World) -> Vec<JobId> {
+    let mut jobs = Vec::from_iter(world.scheduler.cancellations().keys().map(|(job, _)| *job));
     jobs.dedup();
-    for job in jobs {
-        d.working_on(job);
-        // Stopping a running task requeues it, so that it is cancelled below along with the queued ones.
-        for (agent, lease) in stoppable(&d.world, job) {
-            if !d.is_full() && d.world.jobs.unfinished(job).is_some() {
-                revoke::stop(d, agent, lease, RevokeReason::Cancelled);
-            }
-        }
-        let Some(work) = d.world.scheduler.work(job) else { continue };
-        let is_queued = |task: &ShardIndex| {
-            matches!(
-                work.state(*task),
-                ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_) | ShardState::Held(_)
-            )
-        };
-        let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
-        let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
-        d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
-        if !tasks.is_empty() && !d.is_full() {
-            d.emit(TasksCancelled { job, tasks });
-            // Failures may have been held for the verdict on one of these tasks.
-            let has_claims = d.world.scheduler.track_records().watched_in(job).next().is_some();
-            d.defer_if(has_claims);
-        }
+    jobs
+}
+
+/// Carries out the pending cancellations of a job's tasks that are not running.
+pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
+    let Some(work) = d.world.scheduler.work(job) else { return };
+    let is_queued = |task: &ShardIndex| {
+        matches!(
+            work.state(*task),
+            ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_) | ShardState::Held(_)
+        )
+    };
+    let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
+    let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
+    d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
+    if !tasks.is_empty() && !d.is_full() {
+        d.emit(TasksCancelled { job, tasks });
+        // Failures may have been held for the verdict on one of these tasks.
+        let has_claims = d.world.scheduler.track_records().watched_in(job).next().is_some();
+        d.defer_if(has_claims);
     }
 }
 
 /// Returns the leases that are running a task which is to be cancelled.
-fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
+pub fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
     let stops_no_other_task = |lease: LeaseId| {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
             || world.scheduler.attempts().observed(lease).is_some_and(|attempt| attempt.is_shortened)

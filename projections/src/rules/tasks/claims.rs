@@ -4,7 +4,7 @@ use super::{interruptions, rows, verdicts, witnesses};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::{Check, EndedAttempt};
 use crate::random::{Random, split_mix};
-use crate::rules::lifecycle::scheduling::apply::amend_history;
+use crate::rules::base::history::amend_history;
 use crate::scheduler::{Claimed, Claims, LastCheck, Rerun};
 use crate::world::World;
 use alloc::sync::Arc;

@@ -4,11 +4,10 @@
 //! about the project.
 
 use super::witnesses::cpu_class;
-use super::{verdicts, witnesses};
+use super::{recall, verdicts, witnesses};
 use crate::jobs::{Dispute, DisputedResult, ExcludedAgent};
+use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::decider::Decider;
-use crate::rules::builtin::recall;
-use crate::rules::lifecycle::scheduling::retry::candidates_for;
 use crate::scheduler::{Claim, Claimed, LastCheck};
 use crate::world::World;
 use alloc::borrow::Cow;

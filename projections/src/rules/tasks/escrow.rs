@@ -6,9 +6,12 @@
 use crate::cluster::Deadline;
 use crate::jobs::Job;
 use crate::ledger::{Account, Price};
+use crate::rules::base::decider::Decider;
+use crate::rules::base::funding::check_accumulator_quota;
+use crate::rules::base::payments::release_escrow;
 use crate::scheduler::Meter;
 use crate::world::World;
-use forge_event::{CreditLimit, Credits, DurationMs, Expense, Failure, JobId};
+use forge_event::{CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Expense, Failure, JobId};
 
 /// An agent reports on a task within this time, so the task's deposit has to cover only this much run time.
 pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);
@@ -162,5 +165,49 @@ impl<'w> Escrow<'w> {
         let spare = self.balance.saturating_sub(self.needed_for(0));
         let is_idle = self.job.queued_count() == 0 || self.job.paused.is_some();
         if is_idle && spare > 4 * margin { Some(Credits(spare - margin)) } else { None }
+    }
+}
+
+/// Returns the credits to reserve so that a job's next task can start.
+///
+/// # Errors
+/// Why the task cannot be funded now.
+pub fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
+    let job = &world.jobs[id];
+    let escrow = Escrow::of(world, id).ok_or_else(|| Failure::NoPrice(job.submitted.kind.clone()))?;
+    if job.hold.is_none() {
+        check_accumulator_quota(world, job)?;
+    }
+    escrow.top_up_for_one()
+}
+
+/// Returns whether funding a job's next task would take the job's total above `max`.
+pub fn would_exceed(world: &World, id: JobId, max: Credits) -> bool {
+    Escrow::of(world, id).is_some_and(|escrow| escrow.shortfall(1) > 0 && escrow.hold_for_one() > max)
+}
+
+/// Records credits that have been added to a job's escrow. The first such event funds the job's only stage.
+pub fn funded(world: &mut World, e: &CreditReserved) {
+    let job = &world.jobs[e.job];
+    if job.hold.is_some() {
+        world.batch.because(job.updated);
+        world.jobs.adjust_hold(e.job, e.amount.0.cast_signed());
+    } else {
+        world.batch.because(job.current_stage().1.planned);
+        world.jobs.fund_stage(e.job, e.amount, world.batch.index);
+    }
+}
+
+/// Records credits that a job has given back. While the job is unfinished, they count towards its limit no more.
+pub fn released(world: &mut World, e: &CreditReleased) {
+    if world.jobs.unfinished(e.job).is_some() {
+        world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
+    }
+}
+
+/// Returns a finished job's escrow to its project, once the job's last running task has been stopped and paid for.
+pub fn release_if_finished(d: &mut Decider<'_>, job: JobId) {
+    if d.world.jobs[job].ended.is_some() {
+        release_escrow(d, job);
     }
 }

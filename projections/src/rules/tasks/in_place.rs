@@ -2,16 +2,13 @@
 //!
 //! No failure gets a second opinion, then. A broken machine is recognised by failing while another one does not.
 
-use crate::rules::lifecycle::scheduling::apply::end_without_result;
-use crate::rules::lifecycle::scheduling::objections::Objection;
-use crate::rules::lifecycle::scheduling::retry::candidates;
-use crate::scheduler::LeaseEnd;
+use crate::rules::base::candidates::{Objection, candidates};
 use crate::world::{RowOutcome, TaskRow, World};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AgentJoined, Diagnostic, DurationMs, FailureCode, JobCancelRequested, JobId, RequeueReason, ShardIndex,
-    ShardRequeued, Timestamp,
+    AgentId, AgentJoined, AttemptNumber, Diagnostic, DurationMs, FailureCode, JobCancelRequested, JobId, RequeueReason,
+    Runs, ShardIndex, ShardRequeued, Timestamp,
 };
 
 /// The codes with which an agent reports that a program has not started. After the start, it reports only `lost`.
@@ -46,19 +43,15 @@ pub fn forbids_repeat(world: &World, e: &ShardRequeued, reported: Option<&Diagno
     world.jobs[e.job].in_place().is_some() && !is_unstarted && e.reason != RequeueReason::Cancelled
 }
 
-/// Ends the leases that an agent would start again, because it may have restarted since it got them.
-pub fn agent_joined(world: &mut World, e: &AgentJoined) {
+/// Returns the leases that an agent would start a second time, because it may have restarted since it got them.
+pub fn leases_at_risk(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNumber, Runs)> {
     let is_same_process = e.capabilities.is_ephemeral || !e.held.is_empty();
     if is_same_process {
-        return;
+        return Vec::new();
     }
     let runs_in_place = |id| world.jobs.unfinished(id).is_some_and(|job| job.in_place().is_some());
     let grants = world.scheduler.leases().of(e.agent).iter().filter(|grant| runs_in_place(grant.job));
-    for (job, attempt, shards) in Vec::from_iter(grants.map(|it| (it.job, it.attempt, it.shards.clone()))) {
-        world.working_on(job);
-        let end = LeaseEnd { agent: e.agent, job, attempt, shards: &shards, freed_by: world.batch.index };
-        end_without_result(world, end, RequeueReason::Revoked, None);
-    }
+    grants.map(|grant| (grant.job, grant.attempt, grant.shards.clone())).collect()
 }
 
 /// Cancels the jobs whose tasks may have run in the part of the history that a recovery has lost.

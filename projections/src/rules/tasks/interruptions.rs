@@ -5,15 +5,15 @@ use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::AttemptCheckpoint;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::scheduling::apply::amend_history;
-use crate::rules::lifecycle::scheduling::assign::{assign, startable_count};
+use crate::rules::base::history::amend_history;
+use crate::rules::base::leases::withdrawal;
 use crate::scheduler::{Claimed, Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, AttemptLimit, AttemptSalvaged, Blame, Diagnostic, DurationMs, EventIndex, JobId, LeaseId, LeaseRevoked,
-    RequeueReason, Resources, RevokeReason, Role, Runs, limits,
+    RequeueReason, Resources, RevokeReason, Runs, limits,
 };
 
 /// Adds an attempt to the projection on disk.
@@ -24,18 +24,13 @@ pub(super) fn keep(world: &mut World, attempt: EndedAttempt) -> Arc<EndedAttempt
     attempt
 }
 
-/// Records leases that are about to end without a result, if they are for tasks.
-pub fn record(
-    world: &mut World,
-    end: LeaseEnd<'_>,
-    reason: RequeueReason,
-    reported: Option<&Diagnostic>,
-    has_consent: bool,
-) {
+/// Records the attempts of leases that are about to end without a result.
+pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<&Diagnostic>) {
     use RequeueReason::*;
-    if !world.jobs[end.job].has_tasks() || !reason.is_attempt() {
+    if !reason.is_attempt() {
         return;
     }
+    let has_consent = withdrawal(world, end).is_none();
     let now = world.now();
     let agent = end.agent;
     for lease in end.leases() {
@@ -186,23 +181,9 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
     );
 }
 
-/// Gives agents that reconnected in this batch their lost attempts back, if they are still running them and no newer
-/// attempt has started.
-///
-/// This also applies to a paused job and to a draining agent, because nothing new starts.
-pub fn restore(d: &mut Decider<'_>) {
-    let returned = d.world.scheduler.returned().to_vec();
-    for (agent, lease) in returned {
-        d.working_on(lease.job);
-        if is_restorable(&d.world, agent, lease) && !d.is_full() {
-            assign(d, lease.job, agent, Runs::one(lease.shard), lease.attempt, Role::Work);
-        }
-    }
-}
-
 /// Returns whether an agent can get back an attempt that was revoked while it was away: the task is still waiting, has
-/// had no later attempt, and could start on that agent now.
-fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
+/// had no later attempt, and fits on that agent now.
+pub fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     let (Some(work), Some(attempt)) =
         (world.scheduler.work(lease.job), world.scheduler.attempts().interrupted(agent, lease))
     else {
@@ -219,5 +200,4 @@ fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
         && world.agents[agent].session.is_some()
         && workers.meets(agent, &demand)
         && workers[agent].can_take_back(&demand, attempt.gpus)
-        && startable_count(world, lease.job) > 0
 }

@@ -8,16 +8,16 @@ use crate::adapter::TaskOutcome;
 use crate::cluster::Deadline;
 use crate::ledger::UnpaidResults;
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::decide::fail;
-use crate::rules::lifecycle::jobs::funding;
-use crate::rules::lifecycle::scheduling::revoke;
+use crate::rules::base::funding::{CreditWait, may_wait};
+use crate::rules::base::jobs::fail;
+use crate::rules::base::leases::Interruption;
 use crate::scheduler::LeaseEnd;
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults,
-    Phase, Purpose, Rate, Resources, RevokeReason,
+    AgentId, CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Failure, FailureCode, JobId, LeaseId,
+    PaidResults, Payer, Phase, Purpose, Rate, Resources,
 };
 
 /// Returns the run time that an agent has `claimed` for a live attempt, capped at the longest that it can have run.
@@ -125,12 +125,21 @@ pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOu
     }
 }
 
+/// Bills attempts that are about to end without a result. Call this while their leases are live.
+pub fn bill_interrupted(world: &mut World, end: LeaseEnd<'_>, interruption: Interruption) {
+    let has_started = end.leases().any(|lease| world.scheduler.attempts().phase(lease) >= Phase::Running);
+    match interruption {
+        Interruption::Revoked(reason) if reason.ending().payer == Payer::Client => bill_stopped(world, end),
+        Interruption::Revoked(_) => {}
+        // The job's own software can keep an interpreter busy, and then make it fail.
+        Interruption::Reported(FailureCode::PythonNotStarted) if has_started => bill_stopped(world, end),
+        Interruption::Reported(_) | Interruption::Expired => bill_builds(world, end),
+    }
+}
+
 /// Bills attempts whose client is responsible for stopping them, using the run time that the hub has measured. Call
 /// this while their leases are live.
-pub fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
-    if !world.jobs[end.job].has_tasks() {
-        return;
-    }
+fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     let until = paid_until(world, end.agent);
     let run_time_of =
         |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |attempt| attempt.ran_by(until));
@@ -139,7 +148,7 @@ pub fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
 }
 
 /// Bills the builds of attempts that are otherwise free. Call this while their leases are live.
-pub fn bill_builds(world: &mut World, end: LeaseEnd<'_>) {
+fn bill_builds(world: &mut World, end: LeaseEnd<'_>) {
     if world.scheduler.attempts().meter(end.job).count > 0 {
         bill(world, end, Purpose::Stopped, core::iter::repeat(DurationMs(0)));
     }
@@ -173,30 +182,46 @@ fn reserve_credits(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     }
 }
 
-/// Tops up the escrows that running tasks have used up. If there is nothing left to add, it stops those tasks.
-pub fn top_up_due(d: &mut Decider<'_>) {
-    let now = d.world.cluster.deadline(d.world.at);
-    while let Some((_, job)) = d.world.scheduler.attempts().next_top_up().filter(|(due, _)| *due <= now)
-        && !d.is_full()
-    {
-        d.working_on(job);
-        let amount = Escrow::of(&d.world, job).expect("only unfinished jobs are topped up").advance();
-        reserve_credits(d, job, amount);
-        if amount.0 > 0 {
-            continue;
-        }
-        let running = d
-            .world
-            .scheduler
-            .attempts()
-            .of_job(job)
-            .filter(|(_, attempt)| matches!(attempt.phase, Phase::Building | Phase::Running));
-        for (agent, lease) in Vec::from_iter(running.map(|(lease, attempt)| (attempt.agent, lease))) {
-            if !d.is_full() {
-                revoke::stop(d, agent, lease, RevokeReason::Unfunded);
-            }
-        }
+/// Returns a job whose running tasks have used up its escrow.
+pub fn first_due_for_top_up(world: &World) -> Option<JobId> {
+    let (due, job) = world.scheduler.attempts().next_top_up()?;
+    if due <= world.cluster.deadline(world.at) { Some(job) } else { None }
+}
+
+/// Tops up a job's escrow so that its running tasks can continue. If there is nothing left to add, it returns the
+/// attempts that have to be stopped.
+pub fn top_up(d: &mut Decider<'_>, job: JobId) -> Vec<(AgentId, LeaseId)> {
+    let amount = Escrow::of(&d.world, job).expect("only unfinished jobs are topped up").advance();
+    reserve_credits(d, job, amount);
+    if amount.0 > 0 {
+        return Vec::new();
     }
+    let attempts = d.world.scheduler.attempts().of_job(job);
+    let running = attempts.filter(|(_, attempt)| matches!(attempt.phase, Phase::Building | Phase::Running));
+    running.map(|(lease, attempt)| (attempt.agent, lease)).collect()
+}
+
+/// Re-evaluates when a job's escrow runs out, and whether the job is starved: it has a task to start, but too little
+/// escrow for it. Returns how that affects the job's place in its project's queue for credits.
+pub fn refresh(world: &mut World, id: JobId) -> CreditWait {
+    if world.scheduler.attempts().meter(id).count > 0 {
+        let now = world.cluster.deadline(world.at);
+        let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
+        world.scheduler.attempts_mut().read_meter(id, now, due);
+    }
+    let (Some(escrow), Some(work)) = (Escrow::of(world, id), world.scheduler.work(id)) else {
+        return CreditWait::Unaffected;
+    };
+    let job = &world.jobs[id];
+    let was_starved = job.is_starved();
+    let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
+    world.jobs.request_escrow_review(id);
+    if !is_starved && !was_starved {
+        return CreditWait::Unaffected;
+    }
+    world.jobs.set_starved(id, is_starved);
+    world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
+    if is_starved { CreditWait::Waiting } else { CreditWait::Ended }
 }
 
 /// Handles an agent's return of unstarted tasks: stops prefetching the job's tasks, and reserves resources for the
@@ -209,37 +234,12 @@ pub fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
     world.scheduler.reserve_prefetched_tasks(agent, &world.jobs);
 }
 
-/// Re-evaluates when a job's escrow runs out, and whether the job is starved: it has a task to start, but too little
-/// escrow for it. Call it whenever its escrow, its leases or its queue may have changed.
-pub fn refresh(world: &mut World, id: JobId) {
-    if world.scheduler.attempts().meter(id).count > 0 {
-        let now = world.cluster.deadline(world.at);
-        let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
-        world.scheduler.attempts_mut().read_meter(id, now, due);
-    }
-    let Some(escrow) = Escrow::of(world, id) else { return };
-    let Some(work) = world.scheduler.work(id) else { return };
-    let job = &world.jobs[id];
-    let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
-    // `job.is_starved()` is still the previous value, so this also covers a job that has just recovered.
-    if is_starved || job.is_starved() {
-        world.jobs.set_starved(id, is_starved);
-        world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
-        if is_starved {
-            funding::refresh_job(world, id);
-        } else {
-            funding::refresh(world, world.jobs[id].project());
-        }
-    }
-    world.jobs.request_escrow_review(id);
-}
-
-/// Returns how many more of a job's shards its credits allow to start.
+/// Returns how many more of a job's tasks its credits allow to start.
 pub fn affordable_count(world: &World, id: JobId) -> u64 {
     Escrow::of(world, id).map_or(u64::MAX, |escrow| escrow.affordable_count())
 }
 
-/// Reserves credits for `count` shards that are about to start, if they are tasks. They must be affordable.
+/// Reserves credits for `count` tasks that are about to start. They must be affordable.
 pub fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     let Some(escrow) = Escrow::of(&d.world, job) else { return };
     // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
@@ -284,7 +284,7 @@ pub fn settle(d: &mut Decider<'_>) {
         let is_running = job.in_flight_count > 0;
         match escrow.top_up_for_one() {
             Ok(amount) => reserve_credits(d, id, amount),
-            Err(failure) if is_running || funding::may_wait(&d.world, id, &failure) => {}
+            Err(failure) if is_running || may_wait(&d.world, id, &failure) => {}
             Err(Failure::Credits { limit, .. })
                 if !matches!(limit, CreditLimit::Job { .. }) && are_other_jobs_running => {}
             Err(failure) => fail(d, id, failure),

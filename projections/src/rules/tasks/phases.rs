@@ -59,53 +59,50 @@ pub fn admit(world: &World, e: &AttemptsObserved) -> Admitted {
     )
 }
 
-/// Records what is new in an agent's report on its attempts.
-pub fn observed(world: &mut World, e: &AttemptsObserved) {
+/// Records what is new in an agent's report on one attempt. Returns whether there was anything.
+pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> bool {
     let now = world.now();
-    let agent = e.agent;
-    for status in &e.attempts {
-        let Some(grant) = world.scheduler.leases().find(agent, status.lease) else { continue };
-        if !world.is_news(agent, status) {
-            continue;
-        }
-        let LeaseId { job: id, shard, .. } = status.lease;
-        let earlier = world.scheduler.attempts().observed(status.lease);
-        let phase = status.phase.max(world.scheduler.attempts().phase(status.lease));
-        let held = now.clocks().longest_since(grant.assigned_at);
-        let at = world.cluster.deadline(now.at);
-        let seen = Observed {
-            agent,
-            phase,
-            is_shortened: status.batch_size.is_some() || earlier.is_some_and(|seen| seen.is_shortened),
-            cpus: world.ledger.billed_cpus(&world.jobs[id], shard),
-            ran: status.ran.min(held),
-            transferred_bytes: status.transferred_bytes,
-            at,
-            build_memory_bytes: if phase == Phase::Building {
-                earlier.and_then(|seen| seen.build_memory_bytes)
-            } else {
-                None
-            },
-            built: earlier.map_or(DurationMs(0), |seen| seen.built_by(at)),
-        };
-        world.scheduler.attempts_mut().observe(status.lease, seen);
-        world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
-        if seen.phase >= Phase::Building {
-            world.scheduler.end_start(agent, status.lease);
-        }
-        if seen.phase == Phase::Building {
-            world.scheduler.set_aside(agent, status.lease, now.index);
-            world.scheduler.account_for_build(agent, id, &world.jobs[id], held.min(UNOBSERVED_TIME_MAX), at);
-        } else if seen.phase >= Phase::Running {
-            world.scheduler.record_start(&world.jobs[id], status.lease, agent);
-        }
-        if let Some(count) = status.batch_size {
-            let job = &world.jobs[id];
-            world.scheduler.update(id, job, |work| work.shorten_batch(job, shard, count.max(1), now.index));
-            metering::handed_back(world, id, agent);
-        }
-        // The event belongs to no job, but clients have to see that the attempt's job has changed.
-        world.jobs.touch(id, now);
-        metering::refresh(world, id);
+    let Some(grant) = world.scheduler.leases().find(agent, status.lease) else { return false };
+    if !world.is_news(agent, status) {
+        return false;
     }
+    let LeaseId { job: id, shard, .. } = status.lease;
+    let earlier = world.scheduler.attempts().observed(status.lease);
+    let phase = status.phase.max(world.scheduler.attempts().phase(status.lease));
+    let held = now.clocks().longest_since(grant.assigned_at);
+    let at = world.cluster.deadline(now.at);
+    let seen = Observed {
+        agent,
+        phase,
+        is_shortened: status.batch_size.is_some() || earlier.is_some_and(|seen| seen.is_shortened),
+        cpus: world.ledger.billed_cpus(&world.jobs[id], shard),
+        ran: status.ran.min(held),
+        transferred_bytes: status.transferred_bytes,
+        at,
+        build_memory_bytes: if phase == Phase::Building {
+            earlier.and_then(|seen| seen.build_memory_bytes)
+        } else {
+            None
+        },
+        built: earlier.map_or(DurationMs(0), |seen| seen.built_by(at)),
+    };
+    world.scheduler.attempts_mut().observe(status.lease, seen);
+    world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
+    if seen.phase >= Phase::Building {
+        world.scheduler.end_start(agent, status.lease);
+    }
+    if seen.phase == Phase::Building {
+        world.scheduler.set_aside(agent, status.lease, now.index);
+        world.scheduler.account_for_build(agent, id, &world.jobs[id], held.min(UNOBSERVED_TIME_MAX), at);
+    } else if seen.phase >= Phase::Running {
+        world.scheduler.record_start(&world.jobs[id], status.lease, agent);
+    }
+    if let Some(count) = status.batch_size {
+        let job = &world.jobs[id];
+        world.scheduler.update(id, job, |work| work.shorten_batch(job, shard, count.max(1), now.index));
+        metering::handed_back(world, id, agent);
+    }
+    // The event belongs to no job, but clients have to see that the attempt's job has changed.
+    world.jobs.touch(id, now);
+    true
 }

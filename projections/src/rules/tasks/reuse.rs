@@ -3,19 +3,14 @@
 //! The rules cannot read rows, so the planner chooses the results and records them as ranges. The job then shares the
 //! rows and the blobs of the jobs that ran those tasks, and keeps them when those jobs are deleted.
 
-use crate::adapter::Adapter;
+use crate::adapter::TaskAdapter;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::{RetiredChange, World};
-use forge_event::{EffectId, JobSubmitted, LineageRecorded, Reuse, TasksReused};
+use forge_event::{EffectId, LineageRecorded, Reuse, TasksReused};
 
-/// Checks that a submitted job's kind supports the reuse of results that it asks for.
-pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
-    let mut reuses = e.after.iter().filter_map(|after| after.reuse);
-    let Some(reuse) = reuses.next() else { return Ok(()) };
-    let is_supported = adapter.tasks().is_some_and(|tasks| reuse == Reuse::Succeeded || tasks.accepts_files());
-    ensure(is_supported && !e.is_open && reuses.next().is_none(), || {
-        Rejection::out_of_range("/after", "only a new command job that is not open can reuse another job, and only one")
-    })
+/// Returns whether a kind can take over the results of an earlier job in this way.
+pub fn is_supported(adapter: &dyn TaskAdapter, reuse: Reuse) -> bool {
+    reuse == Reuse::Succeeded || adapter.accepts_files()
 }
 
 /// Checks a list of results that a job takes over before it is planned.

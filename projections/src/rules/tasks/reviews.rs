@@ -5,10 +5,9 @@
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::agents::restart_absence;
-use crate::rules::base::decider::Decider;
 use crate::world::World;
 use alloc::format;
-use forge_event::{AgentId, CreditReturned, Credits, DurationMs, LeaseId, ReviewSettled, ShardId};
+use forge_event::{AgentId, DurationMs, LeaseId, ReviewSettled, ShardId};
 
 /// An honest machine may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
@@ -64,21 +63,4 @@ pub fn settled(world: &mut World, e: &ReviewSettled) {
     world.ledger.holdback_mut().close_review(e.agent, e.project, reputation.independent_count, is_frozen, now);
     world.ledger.request_refund(Refund { agent: e.agent, only: Some((e.project, e.refund)), cause: now.index });
     restart_absence(world, e.agent);
-}
-
-/// Makes the refunds that operators have requested in this batch, except to deleted projects.
-pub fn refund(d: &mut Decider<'_>) {
-    let requests = d.world.ledger.refunds().to_vec();
-    for Refund { agent, only, .. } in requests {
-        for (project, held) in d.world.ledger.holdback().held(agent) {
-            let (amount, hub_share) = match only {
-                None => (held, d.world.ledger.refundable_share(project, held)),
-                Some((refunded, amount)) if refunded == project => (amount.min(held), Credits(0)),
-                Some(_) => continue,
-            };
-            if amount.0 > 0 && d.world.tenants.project(project).is_some() {
-                d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount, hub_share });
-            }
-        }
-    }
 }

@@ -2,7 +2,7 @@
 //!
 //! A limit is never lowered. Agents enforce it, so one that has not heard of a change yet must still be within it.
 
-use crate::jobs::{Job, Stage};
+use crate::jobs::{Job, Stage, Tasks};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
@@ -14,11 +14,7 @@ use forge_event::{DurationMs, JobId, LeaseId};
 const POINTER: &str = "/time_limit";
 
 /// Checks a job's new time limit, which must not be below that of any of its tasks.
-pub fn check(job: &Job, limit: DurationMs) -> Admitted {
-    let Some(tasks) = job.tasks() else {
-        let detail = format!("applies only to jobs with tasks; a `{}` job can have a deadline", job.submitted.kind);
-        return Err(Rejection::out_of_range(POINTER, detail));
-    };
+pub fn check(job: &Job, tasks: &Tasks, limit: DurationMs) -> Admitted {
     let highest_of = |stage: &Stage| {
         let task = stage.needs.time_limit_s.as_ref().map_or(0, |limits| limits.largest_task());
         job.time_limit(stage.shards.first + task)

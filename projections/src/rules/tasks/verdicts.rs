@@ -3,10 +3,10 @@
 use super::{consequences, interruptions, rows, witnesses};
 use crate::adapter::Adapters;
 use crate::jobs::{Check, Progress};
+use crate::rules::base::candidates::candidates;
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::apply::advance;
-use crate::rules::lifecycle::jobs::decide::fail;
-use crate::rules::lifecycle::scheduling::retry::{LAST_ATTEMPT, candidates};
+use crate::rules::base::jobs::{advance, fail};
+use crate::rules::base::retries::LAST_ATTEMPT;
 use crate::scheduler::{Claim, ShardState};
 use crate::world::World;
 use alloc::vec::Vec;

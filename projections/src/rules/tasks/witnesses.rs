@@ -2,10 +2,7 @@
 
 use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
-use crate::rules::builtin::outsiders::availability;
-use crate::rules::lifecycle::scheduling::crashes;
-use crate::rules::lifecycle::scheduling::objections::Objection;
-use crate::rules::lifecycle::scheduling::retry::candidates;
+use crate::rules::base::candidates::{Objection, availability, candidates, crash_testers};
 use crate::scheduler::{Claim, Claimed};
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -128,7 +125,7 @@ pub fn of(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<Item = (A
     let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
     let demand = work.demand(job, task);
     let is_witness = is_witness(world, id, task);
-    let may_crash_test = crashes::witnesses(world, id, task);
+    let may_crash_test = crash_testers(world, id, task);
     let present = world.agents.iter().filter_map(move |(agent, record)| {
         if job.task_verification().is_some() {
             return availability(world, id, agent);

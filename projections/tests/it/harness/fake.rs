@@ -4,9 +4,9 @@ use core::ops::Range;
 use forge_event::{Digest, DurationMs, FailureCode, ProgramId, ShardIndex};
 use forge_projections::Adapters;
 use forge_projections::adapter::{
-    Accumulator, Adapter, Blobs, CheckedSpec, Column, Consent, Estimate, ExecutionPolicy, Fault, JobProgress, Metering,
-    Plan, PlanHints, Product, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, TaskAdapter, TaskNeeds,
-    TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
+    Accumulator, Adapter, Blobs, CheckedSpec, Column, Consent, Estimate, ExecutionModel, ExecutionPolicy, Fault,
+    JobProgress, Metering, Plan, PlanHints, Product, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault,
+    TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
 use std::sync::Arc;
 
@@ -116,12 +116,8 @@ impl Adapter for Fake {
         self.version
     }
 
-    fn reducer(&self) -> Option<&dyn Reducer> {
-        if self.version == TASKS.version { None } else { Some(self) }
-    }
-
-    fn tasks(&self) -> Option<&dyn TaskAdapter> {
-        if self.version == TASKS.version { Some(self) } else { None }
+    fn model(&self) -> ExecutionModel<'_> {
+        if self.version == TASKS.version { ExecutionModel::Tasks(self) } else { ExecutionModel::BuiltIn(self) }
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {

@@ -6,9 +6,10 @@ use crate::adapter::{Adapter, Adapters, Reproducibility};
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::remedy::Remedy;
+use crate::rules::base::access::require_self;
+use crate::rules::base::blobs::check_inline;
 use crate::rules::base::obstacle::check_schedulable;
-use crate::rules::lifecycle::results::admit::check_inline;
-use crate::rules::tasks;
+use crate::rules::execution;
 use crate::verification::providers_needed;
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -83,13 +84,13 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
 
     super::dependencies::admit(world, user, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
-    tasks::reuse::admit(e, adapter)?;
+    super::dependencies::check_reuse(e, adapter)?;
     ensure(e.recheck.is_none(), || Rejection::internal("only an imported job can be a recheck"))?;
     check_verifiable(world, e, adapters)?;
-    let accumulator_bytes = adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec));
+    let accumulator_bytes = execution::accumulator_bytes_expected(adapter, &e.spec);
     check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
     let demand = world.demand_of(e, adapter);
-    crate::rules::consent::require_self(world, by, demand.in_place().map(|folder| folder.user))?;
+    require_self(world, by, demand.in_place().map(|folder| folder.user))?;
     check_schedulable(world, &demand, e.allow_wait)
 }
 
@@ -205,28 +206,9 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         return Ok(());
     }
     let policy = adapter.policy(&e.spec);
-    if let Some(tasks) = adapter.tasks() {
-        let obstacle =
-            if e.is_open { Some("tasks that are added while it runs") } else { tasks.unrepeatable_option(&e.spec) };
-        if let Some(obstacle) = obstacle {
-            let detail = format!("a job with {obstacle} cannot be verified; leave out one or the other");
-            return Err(Rejection::out_of_range("/verify", detail));
-        }
-        if e.allow_wait {
-            return Ok(());
-        }
-        let demand = world.demand_of(e, adapter);
-        // A job that no agent can run at all is rejected for that reason.
-        let has_one_machine =
-            world.agents_for(&demand).take(2).count() == 1 && world.pools_for(&demand).next().is_none();
-        ensure(!has_one_machine, || {
-            Rejection::Invalid(alloc::vec![FieldFault {
-                pointer: "/verify".into(),
-                code: "out_of_range".into(),
-                detail: "verification needs a second machine, but only one connected agent can run the job".into(),
-                fix: Some("connect another agent, set `allow_wait`, or leave out `verify`".into()),
-            }])
-        })?;
+    execution::check_verifiable(world, e, adapter)?;
+    if e.allow_wait && execution::may_wait_for_verifiers(adapter) {
+        return Ok(());
     }
     let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Quorum { .. })), || {
@@ -332,22 +314,6 @@ pub fn check_project_limits(
     Ok(())
 }
 
-/// Returns the job that a client wants to act on, if it is unfinished. `action` describes the request in the error.
-///
-/// # Errors
-/// If the request cannot see the job, or the job has finished.
-pub fn unfinished_job<'w>(
-    world: &'w World,
-    by: Option<&RequestOrigin>,
-    id: JobId,
-    action: &str,
-) -> Result<&'w Job, Rejection> {
-    let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
-    let job = job.ok_or_else(|| Rejection::not_found(id))?;
-    job.require_unfinished(action)?;
-    Ok(job)
-}
-
 /// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
 /// the fact reads them from disk.
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
@@ -374,7 +340,7 @@ pub fn check_changes(job: &Job, changes: &[JobChange], at: Timestamp) -> Admitte
     for change in changes.iter().filter(|change| !change.is_descriptive()) {
         job.require_unfinished("change the job")?;
         match change {
-            JobChange::TimeLimit(limit) => tasks::time_limit::check(job, *limit)?,
+            JobChange::TimeLimit(limit) => execution::check_time_limit(job, *limit)?,
             JobChange::Priority(priority) => check_priority(*priority)?,
             JobChange::Limit(limit, Some(amount)) => {
                 check_limit(*limit, *amount)?;
@@ -450,10 +416,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
         Rejection::internal("a stage's shards must follow those of the previous stage")
     })?;
-    let last_reused = job.reused.tasks.0.last();
-    ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
-        Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
-    })?;
+    execution::check_plan(job, e)?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too_large_inline", "the plan exceeds 64 KiB")
     })

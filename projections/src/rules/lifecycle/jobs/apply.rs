@@ -1,16 +1,17 @@
 //! How the events of a job's life cycle affect the subsystems.
 
 use super::funding;
-use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
-use crate::jobs::{JobState, Progress, Stage};
-use crate::rules::builtin::spot_checks;
-use crate::rules::tasks::{time_limit, witnesses};
+use crate::adapter::{Adapters, Plan, Reliance};
+use crate::jobs::{JobState, Stage};
+use crate::rules::base::agents;
+use crate::rules::base::jobs::enforce_shard_quota;
+use crate::rules::execution;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
 use forge_event::{
     AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
-    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
+    JobReduced, JobSubmitted, JobSucceeded, ProviderId, RequestOrigin, StagePlanned,
 };
 
 /// Adds a submitted job to the state.
@@ -37,7 +38,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     let was_open = job.accepts_tasks();
     for change in &e.changes {
         if let JobChange::TimeLimit(limit) = change {
-            time_limit::extend_leases(world, e.job, *limit);
+            execution::time_limit_raised(world, e.job, *limit);
         }
     }
     world.jobs.change(e, world.batch.index);
@@ -72,25 +73,14 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
-    let needs = if let Some(tasks) = adapter.tasks() {
-        tasks.needs(&e.plan_body)
-    } else {
-        // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as
-        // the estimate of what an agent has to download.
-        let inputs = &job.submitted.inputs;
-        let blobs = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest));
-        let mean_bytes = blobs.map(|blob| blob.bytes).sum::<u64>().checked_div(inputs.len() as u64);
-        let typical_input = mean_bytes.map(|bytes| (crate::digest::digest_of(inputs), bytes));
-        TaskNeeds { inputs: Inputs::new(typical_input, alloc::vec::Vec::new()), ..TaskNeeds::default() }
-    };
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
         planned: world.batch.index,
         last: e.last,
         discarded: false,
-        accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
-        needs: needs.into(),
+        accumulator_bytes: execution::accumulator_bytes_max(adapter, spec, &plan),
+        needs: execution::shard_needs(world, job, adapter, &plan).into(),
         added: None,
         submitter: job.by.key,
         reliance,
@@ -120,34 +110,7 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let (_, stage) = job.current_stage();
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
-    if job.task_verification().is_some() {
-        witnesses::choose_independence(world, e.job);
-    }
-    // All of the job's tasks may have been reused, in which case the job is already complete.
-    spot_checks::try_finish_stage(world, e.job);
-}
-
-/// Records the progress of a job's shards, and keeps its project within its quota of running shards.
-pub fn advance(world: &mut World, id: JobId, progress: Progress, count: u64) {
-    world.jobs.advance(id, progress, count);
-    enforce_shard_quota(world, world.jobs[id].project());
-}
-
-/// Throttles a project while it is at its quota of running shards.
-pub fn enforce_shard_quota(world: &mut World, project: ProjectId) {
-    world.scheduler.set_throttled(project, startable_shards(world, project) == 0);
-}
-
-/// Returns how many more shards a project's quota lets it start.
-pub fn startable_shards(world: &World, project: ProjectId) -> u64 {
-    let Some(max) = world.tenants[project].quota.shards else { return u64::MAX };
-    max.saturating_sub(world.jobs.load(project).started_count)
-}
-
-/// Extends a job's evidence chain with the current event.
-pub fn add_evidence(world: &mut World, id: JobId) {
-    let evidence = world.batch.digest_after(&world.jobs[id].evidence);
-    world.jobs.set_evidence(id, evidence);
+    execution::job_admitted(world, e.job);
 }
 
 /// Records a job's result document, and the agents whose unchecked results went into it.
@@ -218,27 +181,14 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
     world.tenants.users_mut().remove_orphan(id);
-    let is_verified =
-        matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_))) && world.jobs[id].is_complete();
     if error.is_some() {
         world.verification.remove_job(id);
     }
     world.jobs.finish(id, state, error, world.now());
-    if world.jobs[id].task_verification().is_some() {
-        world.jobs.end_verification(id, is_verified);
-    }
-    if world.jobs[id].has_tasks() && !world.jobs[id].withholds_results() {
-        world.jobs.set_contributors(id, world.scheduler.track_records().contributors(id).collect());
-    }
-    for (stage, _) in world.jobs[id].valid_stages() {
-        world.aggregation.accumulators_mut().remove_stage(project, (id, stage));
-    }
-    world.aggregation.partial_shards_mut().remove_job(id);
+    execution::job_finished(world, id);
     world.ledger.remove_job(id);
-    let keeps_outputs = state == JobState::Succeeded || world.jobs[id].has_tasks();
-    world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
     world.scheduler.remove_job(id);
-    crate::rules::base::agents::job_finished(world, id);
+    agents::job_finished(world, id);
     enforce_shard_quota(world, project);
     funding::refresh(world, project);
 }

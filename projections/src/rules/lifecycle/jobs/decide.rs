@@ -1,13 +1,13 @@
 //! Decisions that admit jobs and finish them.
 
-use super::funding::{may_wait, reservation};
 use crate::rules::base::decider::Decider;
+use crate::rules::base::funding::may_wait;
+use crate::rules::base::jobs::fail;
 use crate::rules::base::obstacle::too_large_task;
 use crate::rules::base::payments::release_escrow;
-use crate::rules::builtin::doubts;
+use crate::rules::execution;
 use forge_event::{
-    CreditReserved, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobFailed, JobId,
-    JobSucceeded,
+    CreditReserved, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobId, JobSucceeded,
 };
 
 /// Finishes the jobs whose result documents arrived in this batch.
@@ -25,11 +25,7 @@ pub fn successes(d: &mut Decider<'_>) {
             continue;
         }
         // The number of results that passed only the hub's structural checks, without a confirmation.
-        let confirmed_count = match job.task_verification() {
-            Some(_) => job.confirmed_task_count(),
-            None => d.world.verification.of_job(id).confirmed_count,
-        };
-        let structural = job.shard_count.saturating_sub(confirmed_count);
+        let structural = job.shard_count.saturating_sub(execution::confirmed_count(&d.world, id));
         let digest = result.digest;
         let bytes = result.bytes;
         let evidence = job.evidence;
@@ -55,7 +51,7 @@ pub fn failures(d: &mut Decider<'_>) {
     let pending_failures = d.world.jobs.pending_failures().to_vec();
     for pending in pending_failures {
         d.working_on(pending.job);
-        fail_unless_misled(d, pending.job, pending.failure);
+        execution::fail_unless_misled(d, pending.job, pending.failure);
     }
 }
 
@@ -71,21 +67,6 @@ pub fn missed_deadlines(d: &mut Decider<'_>) {
     }
 }
 
-/// Fails a job unless a wrong result may have caused the failure.
-pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
-    if !doubts::investigate(d, job, &failure) {
-        fail(d, job, failure);
-    }
-}
-
-/// Fails a job unless it has already finished.
-pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
-    if d.world.jobs.unfinished(job).is_some() {
-        d.emit(JobFailed { job, failure: failure.into() });
-        release_escrow(d, job);
-    }
-}
-
 /// Funds the stages that were planned in this batch.
 pub fn admissions(d: &mut Decider<'_>) {
     let planned = d.world.jobs.newly_planned().to_vec();
@@ -96,7 +77,7 @@ pub fn admissions(d: &mut Decider<'_>) {
             fail(d, id, failure);
             continue;
         }
-        match reservation(&d.world, id) {
+        match execution::reservation(&d.world, id) {
             Ok(amount) => fund(d, id, amount),
             // `fund_waiting` comes back to the job.
             Err(failure) if may_wait(&d.world, id, &failure) => {}
@@ -112,7 +93,7 @@ pub fn fund_waiting(d: &mut Decider<'_>) {
     {
         let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
         d.working_on(job);
-        match reservation(&d.world, job) {
+        match execution::reservation(&d.world, job) {
             Ok(amount) => fund(d, job, amount),
             Err(failure) => fail(d, job, failure),
         }

@@ -1,12 +1,12 @@
 //! Jobs that run after others: which dependencies are admitted, and how a failure reaches the jobs that wait for it.
 
-use super::decide::fail;
 use crate::adapter::Adapter;
-use crate::jobs::JobState;
+use crate::jobs::{Job, JobState};
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
 use crate::remedy::Remedy;
 use crate::rules::base::decider::Decider;
-use crate::rules::upgrades::require_ordinary;
+use crate::rules::base::jobs::fail;
+use crate::rules::execution;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -82,6 +82,15 @@ pub fn admit(world: &World, user: Option<UserId>, e: &JobSubmitted, adapter: &dy
     check_totals(world, user, e)
 }
 
+/// Checks that a submitted job's kind supports the reuse of results that it asks for.
+pub fn check_reuse(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
+    let mut reuses = e.after.iter().filter_map(|after| after.reuse);
+    let Some(reuse) = reuses.next() else { return Ok(()) };
+    ensure(execution::supports_reuse(adapter, reuse) && !e.is_open && reuses.next().is_none(), || {
+        Rejection::out_of_range("/after", "only a new command job that is not open can reuse another job, and only one")
+    })
+}
+
 /// Checks that the user and the project have room for the dependencies of a submitted job.
 fn check_totals(world: &World, user: Option<UserId>, e: &JobSubmitted) -> Admitted {
     let added_count = e.after.len() as u64;
@@ -116,4 +125,14 @@ pub fn fail_unmet(d: &mut Decider<'_>) {
     {
         fail(d, job, Failure::Dependency { job: unmet.dependency, was_cancelled: unmet.state == JobState::Cancelled });
     }
+}
+
+/// Checks that another job may be made from this one, or may read its results. `action` describes that in the error.
+///
+/// # Errors
+/// [`Rejection::InvalidTransition`] if the job is an imported recheck, which has results for only some of its tasks.
+pub fn require_ordinary(id: JobId, job: &Job, action: &str) -> Admitted {
+    let Some(recheck) = &job.submitted.recheck else { return Ok(()) };
+    let reason = format!("{id} is a recheck, which ran only a sample of its tasks; use {} instead", recheck.job);
+    Err(Rejection::invalid_transition(action, reason))
 }

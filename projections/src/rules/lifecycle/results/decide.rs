@@ -1,9 +1,10 @@
 //! Decisions about results: accepting, rejecting and voiding them.
 
-use crate::adapter::{Adapters, TaskVerdict};
+use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, UnsignedResult};
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::scheduling::retry::{requeue, requeue_ended_leases};
+use crate::rules::execution;
+use crate::rules::lifecycle::scheduling::revoke::requeue_ended_leases;
 use crate::world::World;
 use alloc::collections::BTreeMap;
 use forge_event::{
@@ -56,30 +57,11 @@ fn judge(
         // The lease is about to be revoked.
         Some(_) if job.has_outvoted(agent) => Err(ResultRejection::NoLease),
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
-        Some(_) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
+        Some(_) if execution::exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
         Some(true) => Ok(Class::Structural),
         // The lease is not for ordinary work, so it is for a spot check.
         Some(false) => Ok(Class::Recomputed),
     }
-}
-
-/// Returns whether a result has the values of more tasks than its lease covers.
-///
-/// If results are compared, failures count too. The hub has hashed the result as a whole, so the digest of a part that
-/// is left after cutting off another would be a mere claim.
-fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
-    let job = &world.jobs[result.lease.job];
-    if job.has_tasks()
-        && let Some(adapter) = job.adapter(adapters).tasks()
-        && let Some(work) = world.scheduler.work(result.lease.job)
-        && let Some(inline) = &result.inline
-    {
-        let mut parts = adapter.outcomes(inline);
-        parts.retain(|part| job.is_verifiable() || part.verdict == TaskVerdict::Succeeded);
-        let task_count: u64 = parts.iter().map(|part| u64::from(part.count)).sum();
-        return task_count > work.batch_of(result.lease.shard).count();
-    }
-    false
 }
 
 /// Voids accepted results that their agents did not sign in time, and reverses their payment.
@@ -103,7 +85,12 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
             d.working_on(job);
             if is_requeued && d.world.jobs.unfinished(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
-                requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
+                execution::requeue(
+                    d,
+                    ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt },
+                    agent,
+                    None,
+                );
             }
             let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
             for (shard, accrual) in accruals {

@@ -1,4 +1,4 @@
-//! Results: received, accepted or rejected, signed by their agent, and folded into an accumulator.
+//! Results: received, accepted or rejected, and signed by their agent.
 
 pub mod admit;
 pub mod apply;

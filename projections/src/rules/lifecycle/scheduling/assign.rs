@@ -1,82 +1,27 @@
-//! Choosing an agent for a shard and leasing the shard to it, or withholding agents for a shard that does not fit.
+//! Choosing an agent for a shard, and leasing the shard to it.
 
 use super::objections;
-use super::retry::failed_by;
 use crate::demand::Demand;
 use crate::rules::base::decider::Decider;
-use crate::rules::tasks::metering::{affordable_count, reserve_for, reserve_for_next};
-use crate::scheduler::Terms;
+use crate::rules::base::history::failed_by;
+use crate::rules::base::leases::{Assignment, grant, may_use};
+use crate::rules::execution;
 use crate::world::World;
-use alloc::collections::BTreeSet;
-use alloc::vec::Vec;
 use core::cell::Cell;
-use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardAssigned, ShardIndex};
+use forge_event::{AgentId, JobId, Role, ShardIndex};
 
 /// Maximum number of agents that a search passes over because they leave too soon. It then takes the next one.
 const EXPIRING_AGENTS_SEEN_MAX: usize = 256;
-/// Maximum number of eligible agents per class among which those to withhold for a shard are chosen.
-const WITHHELD_SEEN_MAX: usize = 256;
 
-/// Leases shards to an agent.
-pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
-    let batch_size = 1;
-    assign_batches(d, job, agent, (shards, batch_size), attempt, role);
-}
-
-/// Leases batches of one size to an agent, given the first shard of each.
-pub(super) fn assign_batches(
-    d: &mut Decider<'_>,
-    job: JobId,
-    agent: AgentId,
-    (shards, batch_size): (Runs, u32),
-    attempt: AttemptNumber,
-    role: Role,
-) {
+/// Leases shards to an agent, along with reserving the credits that they need.
+pub fn assign(d: &mut Decider<'_>, assignment: Assignment) {
+    let job = assignment.job;
     // Only one attempt at a shard is paid, so a speculative one needs no credits of its own.
-    if role != Role::Speculative {
-        reserve_for(d, job, shards.count());
+    if assignment.role != Role::Speculative {
+        execution::reserve_for(d, job, assignment.shards.count());
     }
-    let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
-    let epoch = d.world.agents[agent].epoch;
-    d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
-    reserve_for_next(d, job);
-}
-
-/// Returns the terms on which shards of one stage would be leased to an agent now.
-pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
-    // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
-    // counts as one.
-    let overruns = if role.is_work() {
-        Some(world.scheduler.history(job, shards.0[0].first).setbacks.overruns)
-    } else {
-        let checks = shards.iter().filter_map(|shard| world.verification.spot_checks().get(job, shard));
-        checks.map(|check| check.unanswered() as u32).max()
-    };
-    world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
-}
-
-/// Returns whether a shard may go to an agent that is possibly being kept free for another.
-pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
-    let worker = &world.scheduler.workers()[id];
-    // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
-    // prefetch window, which are skipped when agents are withheld for large shards.
-    worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
-}
-
-/// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
-///
-/// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
-pub fn agents_to_withhold(
-    d: &Decider<'_>,
-    demand: &Demand,
-    count: u64,
-    blocked: &[Resources],
-    is_eligible: impl Fn(AgentId) -> bool,
-) -> Vec<AgentId> {
-    let scheduler = &d.world.scheduler;
-    let seen_max = scheduler.search_limit(WITHHELD_SEEN_MAX);
-    let is_available = |id| !d.withheld.contains(&id) && is_eligible(id);
-    scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
+    grant(d, assignment);
+    execution::reserve_for_next(d, job);
 }
 
 /// Returns a test of whether the course of a job so far allows an agent to have a shard.
@@ -165,7 +110,7 @@ pub(super) fn place_with_preferred_agent(
 
 /// Returns how many more leases a job's credits and its limit of concurrency allow.
 pub fn startable_count(world: &World, id: JobId) -> u64 {
-    affordable_count(world, id).min(world.jobs[id].concurrency_room().unwrap_or(u64::MAX))
+    execution::affordable_count(world, id).min(world.jobs[id].concurrency_room().unwrap_or(u64::MAX))
 }
 
 /// Returns each agent's part if `count` shards are spread evenly over the agents that have room.

@@ -6,7 +6,6 @@ pub mod assign;
 pub mod crashes;
 pub mod moves;
 pub mod objections;
-pub mod retry;
 pub mod revoke;
 pub mod serve;
 pub mod stragglers;

@@ -1,9 +1,7 @@
 //! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
 
-use super::retry::requeue_ended_leases;
 use crate::rules::base::decider::Decider;
-use crate::rules::base::payments;
-use crate::rules::tasks::metering;
+use crate::rules::execution;
 use crate::scheduler::Grant;
 use crate::world::World;
 use alloc::collections::BTreeMap;
@@ -61,14 +59,6 @@ pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
     });
 }
 
-/// Stops one attempt at a task of an unfinished job, pays for the time that it has run, and requeues the task.
-pub fn stop(d: &mut Decider<'_>, agent: AgentId, LeaseId { job, shard, attempt }: LeaseId, reason: RevokeReason) {
-    d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
-    metering::cover_unpaid(d);
-    payments::pay(d, Some(job));
-    requeue_ended_leases(d);
-}
-
 /// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
 fn group<'w>(
     grants: impl Iterator<Item = (AgentId, &'w Grant)>,
@@ -102,10 +92,17 @@ fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Opt
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
                 None => d.emit(LeaseExpired { job, agent, shards, attempt }),
             }
-            if d.world.jobs[job].ended.is_some() && d.world.jobs[job].has_tasks() {
-                payments::release_escrow(d, job);
-            }
+            execution::release_escrow_after_leases(d, job);
             requeue_ended_leases(d);
         }
+    }
+}
+
+/// Requeues the shards of all leases that ended without a result, unless their job has finished.
+pub fn requeue_ended_leases(d: &mut Decider<'_>) {
+    // Applying `shard.requeued` removes its entry from the front of the list.
+    while let Some(ended) = d.world.scheduler.first_ended_lease().cloned() {
+        d.working_on(ended.requeue.job);
+        execution::requeue(d, ended.requeue, ended.agent, ended.reported);
     }
 }

@@ -7,13 +7,12 @@
 //! the queue's index skips everything else.
 
 use super::affinity::FreedCpus;
-use super::assign::{
-    agents_to_withhold, assign_batches, even_share, place, place_with_preferred_agent, startable_count, suits_job,
-};
+use super::assign::{assign, even_share, place, place_with_preferred_agent, startable_count, suits_job};
 use super::objections;
-use super::objections::Objection;
+use crate::rules::base::candidates::Objection;
 use crate::rules::base::decider::Decider;
-use crate::rules::lifecycle::jobs::apply::startable_shards;
+use crate::rules::base::jobs::startable_shards;
+use crate::rules::base::leases::{Assignment, agents_to_withhold};
 use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
@@ -123,7 +122,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
             Offer::Leases { agent, shards, batch_size, attempt } => {
                 let last_shape = d.world.scheduler.queue().shapes_of(job).last();
                 d.assignable -= shards.count();
-                assign_batches(d, job, agent, (shards, batch_size), attempt, Role::Work);
+                assign(d, Assignment { job, agent, shards, batch_size, attempt, role: Role::Work });
                 // The assignment may have put the job into the queue under a new shape: its next unassigned shards may
                 // belong to another stage, or have been held back by its retries. Search that shape from the start.
                 if let Some(new_shape) =

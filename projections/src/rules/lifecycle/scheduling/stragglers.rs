@@ -2,6 +2,7 @@
 
 use super::assign::{assign, even_share, place, startable_count};
 use crate::rules::base::decider::Decider;
+use crate::rules::base::leases::Assignment;
 use crate::rules::lifecycle::outages;
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -96,7 +97,8 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                 }
                 let (portion, later) = rest.split_at(count as usize);
                 d.assignable = d.assignable.saturating_sub(portion.len() as u64);
-                assign(d, job, agent, Runs::ascending(portion.iter().copied()), attempt, Role::Speculative);
+                let shards = Runs::ascending(portion.iter().copied());
+                assign(d, Assignment { job, agent, shards, batch_size: 1, attempt, role: Role::Speculative });
                 rest = later;
             }
         }

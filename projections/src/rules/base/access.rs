@@ -1,0 +1,14 @@
+//! Checks of who is making a request.
+
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::world::World;
+use forge_event::{Permission, RequestOrigin, UserId};
+
+/// Checks that a request comes from `user`. Nobody can speak for another user's environment or machines.
+pub fn require_self(world: &World, by: Option<&RequestOrigin>, user: Option<UserId>) -> Admitted {
+    let Some(user) = user else { return Ok(()) };
+    ensure(world.tenants.user_of(by.and_then(|by| by.key)) == Some(user), || Rejection::Forbidden {
+        permission: Permission::SubmitJobs,
+        reason: alloc::format!("only {user} decides what runs in place as {user}, and where"),
+    })
+}

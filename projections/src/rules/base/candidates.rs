@@ -1,0 +1,87 @@
+//! Which agents could run a shard, and the reasons for which one of them may still not get it.
+
+use crate::demand::Demand;
+use crate::world::World;
+use alloc::borrow::Cow;
+use forge_event::{AgentId, DurationMs, JobId, ProviderId, ShardIndex, Timestamp};
+
+/// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
+const ABSENCE_MAX: DurationMs = DurationMs(300_000);
+
+/// What keeps a shard from one agent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Objection {
+    /// The agent is building the job's software.
+    Building,
+    /// Another agent's outcome would say more about a task that has gone wrong.
+    Failures,
+    /// The submitter's tasks in place keep failing on this agent.
+    FailingInPlace(AgentId),
+    /// The task needs a second opinion, and this agent's would not count.
+    NotIndependent,
+    /// A verified task's result could not be compared within the agent's class of CPU.
+    OtherCpuClass,
+    /// Too many of the agent's claims in the job await a second opinion.
+    Unsettled,
+    /// The agent lacks the software builds that the job is pinned to, or may be pinned to.
+    OtherBuilds,
+    /// The task would probably outlast the agent.
+    LeavesTooSoon,
+    /// The agent has just failed the shard.
+    AvoidedUntil(Timestamp),
+    /// The shard is suspected of crashing agents, and this agent's crash would not count as evidence.
+    NoWitness,
+    /// The agent seems to be stalling the shard, and another could run it.
+    Stalling,
+}
+
+/// Returns the connected agents that can be given a shard, now or later.
+pub fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
+    let demand = world.scheduler.work(job).expect("the job is unfinished and admitted").demand(&world.jobs[job], shard);
+    candidates_for(world, demand)
+}
+
+/// Returns the connected agents that can be given a shard with this demand, now or later.
+pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Iterator<Item = AgentId> {
+    world.agents.connected().filter(move |id| {
+        world.agents[*id].accepts_work()
+            && world.scheduler.workers().meets(*id, &demand)
+            && world.verification.trust()[*id].lease_limit() > 0
+    })
+}
+
+/// Returns an agent if it is present, or if the job still waits for it. An absent agent is returned with the time at
+/// which the job stops waiting.
+pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, Option<Timestamp>)> {
+    let agent = &world.agents[id];
+    // A drained agent counts as absent from the time of its drain, even while it is connected.
+    let absent_since = match (agent.session, &agent.drain) {
+        (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
+        (None, _) => {
+            // A job does not wait for an agent that was lost before its submission.
+            let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
+            Some(world.cluster.time_of(lost.since))
+        }
+    };
+    let until = absent_since.map(|since| since.after(ABSENCE_MAX));
+    until.is_none_or(|until| world.at < until).then_some((id, until))
+}
+
+/// Returns the provider of `agents` if they all have the same one, although another provider could run the shard too.
+///
+/// These agents' reports are then not enough, because they could collude to fail other people's jobs.
+pub fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[AgentId]) -> Option<ProviderId> {
+    let provider = world.agents[*agents.first()?].provider;
+    let has_other_provider = |id: AgentId| world.agents[id].provider != provider;
+    let have_one_provider = !agents.iter().copied().any(has_other_provider);
+    if have_one_provider && candidates(world, job, shard).any(has_other_provider) { Some(provider) } else { None }
+}
+
+/// For a shard that is suspected of crashing agents, returns a test of whether an agent may retry it. An agent may if
+/// its own crash would prove the shard to be at fault.
+///
+/// Crashes within one provider are no proof, unless the agent is an anchor or there is no other provider.
+pub fn crash_testers(world: &World, job: JobId, shard: ShardIndex) -> impl Fn(AgentId) -> bool {
+    let sole_provider = uncorroborated(world, job, shard, &world.scheduler.history(job, shard).setbacks.crashed);
+    move |agent| sole_provider.is_none_or(|sole| world.agents[agent].anchor || world.agents[agent].provider != sole)
+}

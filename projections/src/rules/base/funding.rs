@@ -1,0 +1,52 @@
+//! The limits on funding a job that do not depend on how the job is priced.
+
+use crate::jobs::Job;
+use crate::ledger::Account;
+use crate::world::World;
+use forge_event::{CreditLimit, Failure, JobId};
+
+/// Whether a running job has to wait in its project's queue for credits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CreditWait {
+    /// The job was not waiting, and still is not.
+    Unaffected,
+    /// The job has begun to wait, or is still waiting.
+    Waiting,
+    /// The job has just stopped waiting.
+    Ended,
+}
+
+/// Returns whether a job that cannot be funded waits instead of failing: because its client has allowed that, or
+/// because it would fit into the quota that stops it, were it not for its project's other jobs.
+pub fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
+    match *failure {
+        Failure::NoPrice(_) => false,
+        _ if world.jobs[id].submitted.allow_wait => true,
+        Failure::AccumulatorQuota { others, .. } => others.is_some(),
+        Failure::Credits { cost, limit: CreditLimit::Quota { max, .. }, .. } => {
+            world.ledger.balance(Account::JobEscrow(id)).unsigned_abs() + cost.0 <= max.0
+        }
+        Failure::Credits { project, cost, limit: CreditLimit::Today(_), .. } => {
+            world.tenants[project].quota.credits_per_day.is_some_and(|max| world.jobs[id].charged + cost.0 <= max.0)
+        }
+        _ => false,
+    }
+}
+
+/// Checks that the accumulator of a job's current stage fits into its project's quota.
+///
+/// A running job may exceed the quota as long as the *other* jobs are within it, since jobs could otherwise deadlock
+/// waiting for one another. All jobs together stay below twice the quota.
+pub fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
+    let id = job.project();
+    let quota = world.tenants[id].accumulator_bytes_max();
+    let own_bytes = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
+    let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
+    let counted_bytes = if job.hold.is_some() { others } else { others + own_bytes };
+    if own_bytes > quota || counted_bytes > quota {
+        // Blame the other jobs only if this one would fit without them.
+        let others = if own_bytes <= quota { Some(others) } else { None };
+        return Err(Failure::AccumulatorQuota { project: id, bytes: own_bytes, quota, others });
+    }
+    Ok(())
+}

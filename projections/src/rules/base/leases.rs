@@ -1,0 +1,89 @@
+//! Granting leases, and keeping agents free for a shard that does not fit yet.
+
+use super::decider::Decider;
+use crate::demand::Demand;
+use crate::scheduler::{LeaseEnd, Terms};
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use forge_event::{
+    AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, RequeueReason, Resources, Role, Runs,
+    ShardAssigned,
+};
+
+/// Maximum number of eligible agents per class among which those to withhold for a shard are chosen.
+const WITHHELD_SEEN_MAX: usize = 256;
+
+/// Leases that are about to be granted to one agent.
+pub struct Assignment {
+    pub job: JobId,
+    pub agent: AgentId,
+    /// The first shard of each lease.
+    pub shards: Runs,
+    /// The number of shards in each lease.
+    pub batch_size: u32,
+    pub attempt: AttemptNumber,
+    pub role: Role,
+}
+
+/// Why leases are about to end without an accepted result.
+#[derive(Clone, Copy)]
+pub enum Interruption {
+    /// The agent has not renewed them in time.
+    Expired,
+    /// The hub has taken them back.
+    Revoked(RequeueReason),
+    /// The agent has given them up, with this code.
+    Reported(FailureCode),
+}
+
+/// Grants leases. Their job must have the credits for them.
+pub fn grant(d: &mut Decider<'_>, assignment: Assignment) {
+    let Assignment { job, agent, shards, batch_size, attempt, role } = assignment;
+    let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
+    let epoch = d.world.agents[agent].epoch;
+    d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
+}
+
+/// Returns the terms on which shards of one stage would be leased to an agent now.
+pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
+    // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
+    // counts as one.
+    let overruns = if role.is_work() {
+        Some(world.scheduler.history(job, shards.0[0].first).setbacks.overruns)
+    } else {
+        let checks = shards.iter().filter_map(|shard| world.verification.spot_checks().get(job, shard));
+        checks.map(|check| check.unanswered() as u32).max()
+    };
+    world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
+}
+
+/// Returns whether a shard may go to an agent that is possibly being kept free for another.
+pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
+    let worker = &world.scheduler.workers()[id];
+    // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
+    // prefetch window, which are skipped when agents are withheld for large shards.
+    worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
+}
+
+/// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
+///
+/// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
+pub fn agents_to_withhold(
+    d: &Decider<'_>,
+    demand: &Demand,
+    count: u64,
+    blocked: &[Resources],
+    is_eligible: impl Fn(AgentId) -> bool,
+) -> Vec<AgentId> {
+    let scheduler = &d.world.scheduler;
+    let seen_max = scheduler.search_limit(WITHHELD_SEEN_MAX);
+    let is_available = |id| !d.withheld.contains(&id) && is_eligible(id);
+    scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
+}
+
+/// Returns the event that withdrew the consent to leases that are about to end, if one did.
+pub fn withdrawal(world: &World, end: LeaseEnd<'_>) -> Option<EventIndex> {
+    let first = LeaseId { job: end.job, shard: end.shards.0[0].first, attempt: end.attempt };
+    world.scheduler.leases().find(end.agent, first)?.withdrawn
+}

@@ -1,0 +1,98 @@
+//! Pinning a job to one build of its software.
+//!
+//! Two builds of an encoder give different bytes for the same input, so their results could neither be compared nor be
+//! joined. A job of such a kind adopts the builds of the first agent that gets one of its shards.
+
+use super::outsiders::available;
+use crate::demand::Demand;
+use crate::jobs::Job;
+use crate::rules::base::candidates::Objection;
+use crate::world::World;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cell::LazyCell;
+use forge_event::{AgentId, JobId, ProviderId, ShardAssigned, Timestamp, Verify};
+
+/// Pins a job to the builds of the agent that is getting its first shards. Call it before the leases are granted.
+pub fn pin(world: &mut World, e: &ShardAssigned) {
+    if world.jobs[e.job].is_unpinned() {
+        let builds = builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
+        world.jobs.pin(e.job, builds);
+    }
+}
+
+/// Returns a function that objects to an agent which lacks the builds that a job is pinned to, or may be pinned to.
+/// `wake_at` is told when an objection may lapse.
+pub fn objections(
+    world: &World,
+    id: JobId,
+    demand: &Demand,
+    wake_at: impl Fn(Timestamp),
+) -> impl Fn(AgentId) -> Option<Objection> {
+    let job = &world.jobs[id];
+    let acceptable = LazyCell::new(move || acceptable_builds(world, id, demand, wake_at));
+    move |agent| {
+        let has_builds = if job.is_unpinned() {
+            acceptable.contains(&builds_of(world, job, agent))
+        } else {
+            job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build))
+        };
+        if has_builds { None } else { Some(Objection::OtherBuilds) }
+    }
+}
+
+/// Returns an agent's builds of the software that a job requires.
+fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w String> {
+    world.agents[agent].builds_for(&job.submitted.requirements).collect()
+}
+
+/// How well the agents that share a set of builds can check each other's results, best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum BuildRank {
+    SettlesDisputes,
+    TwoProviders,
+    OneProvider { lacks_anchor: bool, provider: Option<ProviderId> },
+}
+
+/// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
+///
+/// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
+/// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
+/// `wake_at` is told when an absent agent stops counting.
+fn acceptable_builds<'w>(
+    world: &'w World,
+    id: JobId,
+    demand: &Demand,
+    wake_at: impl Fn(Timestamp),
+) -> Vec<Vec<&'w String>> {
+    let job = &world.jobs[id];
+    // For each set of builds, collect the providers that have it, and whether an anchor does.
+    let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
+    for (agent, until) in available(world, id, demand) {
+        let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
+        providers.insert(world.agents[agent].provider);
+        *has_anchor |= world.agents[agent].anchor;
+        if let Some(until) = until {
+            wake_at(until);
+        }
+    }
+    let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
+        let providers_needed = if !has_anchor {
+            3
+        } else if job.is_critical() {
+            2
+        } else {
+            1
+        };
+        if providers.len() >= providers_needed || job.submitted.verify == Some(Verify::None) {
+            BuildRank::SettlesDisputes
+        } else if providers.len() >= 2 {
+            BuildRank::TwoProviders
+        } else {
+            BuildRank::OneProvider { lacks_anchor: !has_anchor, provider: providers.first().copied() }
+        }
+    };
+    let best_rank = owners.values().map(rank).min();
+    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best_rank).map(|(builds, _)| builds).collect()
+}

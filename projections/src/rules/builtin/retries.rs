@@ -1,0 +1,106 @@
+//! Retrying the shards of a built-in kind. The result needs every shard, so giving up on one fails the job.
+
+use super::{checkpoints, doubts, outsiders};
+use crate::demand::Demand;
+use crate::rules::base::candidates::{candidates, crash_testers};
+use crate::rules::base::decider::Decider;
+use crate::rules::base::history::amend_history;
+use crate::rules::base::jobs::fail;
+use crate::rules::base::retries::{
+    FailureKind, LAST_ATTEMPT, PERMANENT_ATTEMPTS, has_reached_limit, is_permanent, may_fit_elsewhere,
+};
+use crate::scheduler::ShardState;
+use crate::world::World;
+use forge_event::{
+    AgentId, AttemptLimit, Diagnostic, Failure, FailureCode, JobId, Resources, Runs, ShardIndex, ShardReportedFailed,
+    ShardRequeued, ShardSkipped,
+};
+
+/// Requeues shards after an attempt by `agent`, and fails their job if one of them has reached a limit.
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+    // Work out which shards resume before the requeue is applied, because that changes what is known about them.
+    let resumed = checkpoints::resumable(&d.world, &e);
+    d.emit(e.clone());
+    for decision in resumed {
+        d.emit(decision);
+    }
+
+    if may_fit_elsewhere(&d.world, &e, agent, reported.as_ref()) {
+        return;
+    }
+    let is_permanent = is_permanent(d.world.jobs[e.job].adapter(d.adapters), reported.as_ref());
+    let failure = FailureKind { is_permanent, depends_on_agent: false };
+    let is_exhausted =
+        |shard: &ShardIndex| e.attempt >= LAST_ATTEMPT || has_reached_limit(&d.world, &e, *shard, failure);
+    let shards = Runs::ascending(e.shards.iter().filter(is_exhausted));
+    if !shards.is_empty() {
+        fail_job(d, ShardRequeued { shards, ..e }, reported, failure);
+    }
+}
+
+/// Fails a job because of shards that have reached a limit, unless a wrong plan may be the cause.
+fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>, kind: FailureKind) {
+    let ShardRequeued { job, shards, reason, attempt } = e;
+    let shard = shards.0[0].first;
+    let limit = reason.ending().limit;
+    let attempts = d.world.scheduler.history(job, shard).count(limit);
+    let failure = match reported {
+        Some(last) if kind.is_permanent && attempts >= PERMANENT_ATTEMPTS => {
+            Failure::Permanent { shard, attempts, last }
+        }
+        last => Failure::Attempts { shard, attempts, reason, last },
+    };
+    let stage = d.world.jobs[job].stage_number_of(shard);
+    if limit != AttemptLimit::Attempts || attempt >= LAST_ATTEMPT {
+        fail(d, job, failure);
+    } else if d.world.verification.recalls().doubted_before(job, stage).is_some() {
+        // An earlier stage is in doubt, so these shards may come from a wrong plan. Skip them for now.
+        d.emit(ShardSkipped { job, shards });
+    } else {
+        doubts::fail_unless_misled(d, job, failure);
+    }
+}
+
+/// Doubles the resource that a shard has run out of, and returns whether it could get more.
+pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
+    let exhausted_resource: fn(&mut Resources) -> &mut u64 = match e.code {
+        FailureCode::OutOfMemory => |resources| &mut resources.memory_bytes,
+        FailureCode::DiskLimit => |resources| &mut resources.disk_bytes,
+        _ => return false,
+    };
+    let mut is_raised = false;
+    for shard in e.shards.iter() {
+        let Some(work) = world.scheduler.work(e.job) else { break };
+        let mut resources = work.demand(&world.jobs[e.job], shard).resources();
+        let bytes_max = outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| {
+            *exhausted_resource(&mut capacity)
+        });
+        let bytes = exhausted_resource(&mut resources);
+        // The failure may come from a spot check whose result has since been recalled. Such a shard has no history to
+        // amend.
+        let is_recalled = *work.state(shard) == ShardState::Untouched;
+        if (1..bytes_max).contains(bytes) && !is_recalled {
+            *bytes = bytes.saturating_mul(2).min(bytes_max);
+            amend_history(world, e.job, shard, |history| history.raised = Some(resources));
+            is_raised = true;
+        }
+    }
+    is_raised
+}
+
+/// Returns a test of whether an agent seems to be stalling a requeued shard that another agent could run.
+///
+/// In a busy cluster, often only the agent that has just lost the shard has room for it, and would get it back for
+/// ever.
+pub fn stalling_agents(world: &World, (id, shard): (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
+    let workers = world.scheduler.workers();
+    let setbacks = &world.scheduler.history(id, shard).setbacks;
+    let is_staller = move |agent| {
+        setbacks.stallers().any(|staller| staller == agent) && workers[agent].reservation_for(demand) != Resources::NONE
+    };
+    let has_alternative = setbacks.stallers().any(is_staller) && {
+        let may_test_crash = crash_testers(world, id, shard);
+        candidates(world, id, shard).any(|agent| !is_staller(agent) && may_test_crash(agent))
+    };
+    move |agent| has_alternative && is_staller(agent)
+}

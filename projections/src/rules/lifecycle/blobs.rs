@@ -1,0 +1,90 @@
+//! Admitting and recording the blobs that clients, the hub and agents store.
+
+use crate::adapter::{Adapters, UploadLimit};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::base::blobs::hold_inputs;
+use crate::rules::execution;
+use crate::world::World;
+use alloc::format;
+use forge_event::limits::LISTED_INPUTS_MAX;
+use forge_event::{BlobRecorded, BlobsClaimed, EffectId, JobInputsListed, RequestOrigin};
+
+/// Checks a blob against its project's quota, its job and, if an agent uploads it, the attempt's limit.
+pub fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitted {
+    let reject = |reason| Rejection::invalid_transition("record the blob", reason);
+    if takes_quota(world, e) {
+        world.tenants.check_blob_quota(e)?;
+    }
+    if let Some(id) = e.job {
+        ensure(!e.is_implicit, || Rejection::internal("only a client's upload can be implicit"))?;
+        // An interrupted task may still upload after its job has ended.
+        let job_takes_blob = world
+            .jobs
+            .get(id)
+            .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some()));
+        ensure(job_takes_blob, || reject(format!("{id} is not an unfinished job of this project")))?;
+    }
+    let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
+    ensure(!e.is_pack || (has_tasks && e.uploader.is_none()), || {
+        Rejection::internal("a node makes packs only for jobs with tasks")
+    })?;
+    let Some((agent, lease)) = e.uploader else { return Ok(()) };
+    ensure(e.job == Some(lease.job) && e.name.is_none(), || {
+        Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
+    })?;
+    let allowance = world.upload_allowance(agent, lease, &e.digest, adapters);
+    let UploadLimit { bytes, blobs } = allowance.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
+    ensure(e.bytes <= bytes && blobs > 0, || Rejection::QuotaExceeded {
+        detail: format!(
+            "a blob of {} bytes would exceed the upload limit of attempt {lease}: {bytes} bytes and {blobs} blobs remain",
+            e.bytes
+        ),
+    })
+}
+
+/// Returns whether a blob must be checked against its project's quota: a pack always is, and any other blob if it is
+/// new.
+fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
+    e.is_pack || execution::is_new_blob(world, e)
+}
+
+/// Records a blob from a client, the hub or an agent. Only a client's blob names no job.
+pub fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
+    if let Some(job) = e.job {
+        return execution::blob_recorded(world, job, e);
+    }
+    let user = world.tenants.user_of(by.and_then(|by| by.key));
+    let now = world.now();
+    world.tenants.blobs_mut().record_upload(e, user, now);
+}
+
+/// Checks a claim on blobs. Blobs that the project no longer has are ignored; the node detects them afterwards and
+/// tells its client.
+pub fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);
+    ensure(is_valid, || Rejection::internal("claimed blobs must be sorted, unique and not too many"))
+}
+
+/// Checks that the inputs listed for an unfinished job exist in its project.
+pub fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
+    let job =
+        world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
+    ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
+    ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
+    for digest in &e.digests {
+        let exists = world.tenants.blobs().get(job.project(), digest).is_some();
+        ensure(exists, || Rejection::not_found(format!("blob {digest}")))?;
+    }
+    Ok(())
+}
+
+/// Makes a job hold its listed inputs, and ends the listing with its last part.
+pub fn listed(world: &mut World, e: &JobInputsListed) {
+    let project = world.jobs[e.job].project();
+    hold_inputs(world, e.job, &e.digests);
+    if e.is_complete {
+        world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
+        world.jobs.finish_listing(e.job);
+    }
+}

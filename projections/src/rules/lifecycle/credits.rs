@@ -1,0 +1,121 @@
+//! How the events of the ledger affect the other subsystems.
+
+use super::jobs::funding;
+use crate::adapter::Adapters;
+use crate::aggregation::Outcome;
+use crate::ledger::Ledger;
+use crate::rules::base::agents;
+use crate::rules::base::payments::hold_back;
+use crate::rules::execution;
+use crate::world::World;
+use forge_event::{
+    CreditAccrued, CreditForfeited, CreditRefunded, CreditReturned, CreditShared, CreditVoided, Credits, Elapsed,
+    Event, JobId, LeaseId, PaidResults, PostReason, Purpose, TransferId,
+};
+
+/// Applies an event of the ledger, and its consequences for the other subsystems.
+pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
+    let now = world.now();
+    if let Event::CreditReserved(e) = event {
+        assert!(e.amount <= world.spendable(e.project), "only an unlimited project may overdraw its balance");
+    }
+    let entries = world.ledger.apply(event, &world.jobs, now);
+    match event {
+        Event::CreditReserved(e) => {
+            world.tenants.spend(e.project, e.amount, now);
+            execution::credits_reserved(world, e, adapters);
+        }
+        Event::CreditAccrued(e) => mark_paid(world, e),
+        Event::CreditVoided(e) => void_results(world, e),
+        Event::CreditReleased(e) => {
+            execution::credits_released(world, e);
+            unspend(world, e.job, e.amount);
+        }
+        Event::CreditRefunded(e) => unspend(world, e.job, e.amount),
+        Event::CreditPosted(e) => {
+            let confirmations = world.verification.trust()[e.agent].independent_count;
+            // An agent that is being forgotten gets everything that is held, as if all of it had expired.
+            let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
+            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
+            if e.reason == PostReason::Verified {
+                world.batch.because(world.verification.trust().last_evidence());
+            }
+        }
+        Event::CreditForfeited(e) => {
+            let verdict = world.verification.trust().last_verdict(e.agent);
+            world.batch.because(verdict.expect("a forfeit follows a verdict"));
+        }
+        Event::CreditReturned(e) => {
+            for refund in world.ledger.refunds() {
+                if refund.agent == e.agent && refund.only.is_none_or(|(project, _)| project == e.project) {
+                    world.batch.because(refund.cause);
+                }
+            }
+        }
+        Event::CreditShared(e) => {
+            let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
+            world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
+        }
+        _ => {}
+    }
+    if let Event::CreditAccrued(CreditAccrued { job, .. })
+    | Event::CreditVoided(CreditVoided { job, .. })
+    | Event::CreditRefunded(CreditRefunded { job, .. }) = event
+    {
+        world.jobs.charge(*job, Ledger::charged_by(&entries));
+    }
+    if let Event::CreditForfeited(CreditForfeited { agent, .. })
+    | Event::CreditReturned(CreditReturned { agent, .. })
+    | Event::CreditShared(CreditShared { agent, .. }) = event
+    {
+        // This may have ended a review, for which the agent was kept.
+        agents::restart_absence(world, *agent);
+    }
+    if let Some(project) = world.project_of(now.index, event) {
+        funding::refresh(world, project);
+    }
+    world.batch.metadata.entries = entries;
+}
+
+/// Takes credits that a job has given back off its project's daily total. The job has finished, its last tasks are
+/// running, or its later stages have just been discarded.
+fn unspend(world: &mut World, id: JobId, amount: Credits) {
+    let job = &world.jobs[id];
+    world.batch.because(job.ended.unwrap_or(job.updated));
+    world.tenants.unspend(job.project(), amount, job.hold.expect("the job has reserved credits").admitted);
+}
+
+/// Takes the results that an accrual pays for off the ledger's unpaid list, and links them to the payment.
+fn mark_paid(world: &mut World, e: &CreditAccrued) {
+    for paid in &e.results {
+        world.batch.because(world.ledger.mark_paid(e, paid));
+        let accrual = TransferId::from_event(world.batch.index);
+        match e.purpose {
+            // A stopped attempt has no result to sign, so its pay goes into the holdback at once.
+            Purpose::Stopped => hold_back(world, paid.agent, accrual, paid.shards.count()),
+            _ => world.aggregation.chains_mut().mark_paid(e.job, paid, accrual),
+        }
+    }
+}
+
+/// Matches a reversed payment with its results, voiding those that no `shard.requeued` event has voided yet.
+fn void_results(world: &mut World, e: &CreditVoided) {
+    for PaidResults { agent, attempt, shards } in &e.results {
+        for lease in shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: *attempt }) {
+            let cause = world.aggregation.chains_mut().take_voided(*agent, lease).unwrap_or_else(|| {
+                let found = world.aggregation.chains()[*agent].accepted().find(|(_, result)| result.lease == lease);
+                let (position, outcome) =
+                    found.map(|(index, result)| (index, result.outcome)).expect("only unsigned results are voided");
+                let ended = world.jobs[e.job].ended;
+                assert!(
+                    ended.is_some() || outcome != Outcome::Accepted,
+                    "an unfinished job's shard must be requeued first"
+                );
+                let received = world.aggregation.chains_mut().void(*agent, position);
+                ended.unwrap_or(received)
+            });
+            world.batch.because(cause);
+        }
+        world.aggregation.chains_mut().refresh_deadline(*agent);
+    }
+}

@@ -1,0 +1,21 @@
+//! Why a task may not go to an agent that meets its demand.
+
+use super::{in_place, witnesses};
+use crate::demand::Demand;
+use crate::rules::base::candidates::Objection;
+use crate::world::World;
+use core::cell::LazyCell;
+use forge_event::{AgentId, JobId, ShardIndex, Timestamp};
+
+/// Returns a function that finds the objection, if any, to giving a task to an agent. `wake_at` is told when an
+/// objection may lapse.
+pub fn objections(
+    world: &World,
+    task: (JobId, ShardIndex),
+    demand: &Demand,
+    wake_at: impl Fn(Timestamp) + Copy,
+) -> impl Fn(AgentId) -> Option<Objection> {
+    // Preparing this function takes a search of the agents, so do that only if it is needed.
+    let as_verifier = LazyCell::new(move || witnesses::objections(world, task, demand));
+    move |agent| in_place::objection(world, task, agent, wake_at).or_else(|| (*as_verifier)(agent))
+}

@@ -1,0 +1,42 @@
+//! Running tasks again whose rows rest on a discredited agent.
+
+use crate::collections::ShardSet;
+use crate::rules::base::recall::{is_recallable, mark_recalled, undo_progress};
+use crate::world::World;
+use forge_event::{AgentId, JobId, Run, Runs};
+
+/// Takes an agent's results out of a job. Does nothing unless the job is verified, because only then are its rows
+/// hidden until it ends.
+pub fn recall_results(world: &mut World, agent: AgentId, id: JobId) {
+    world.working_on(id);
+    if is_recallable(world, id) && world.jobs[id].task_verification().is_some() {
+        recall_rows(world, agent, id);
+    }
+}
+
+/// Has the tasks of a verified job run again whose rows an agent has computed or confirmed.
+pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
+    if world.scheduler.track_records().get(id, agent).is_none() {
+        return;
+    }
+    let rows = world.scheduler.track_records_mut().update(id, agent, |record| {
+        record.has_contributed = false;
+        core::mem::take(&mut record.rows)
+    });
+    // Some of them may have been recalled already, because of another agent.
+    let computed = &world.jobs[id].task_verification().expect("the job is verified").computed;
+    let tasks = rows.runs().flat_map(|run| run.first..=run.last).filter(|task| computed.contains(*task));
+    let tasks = tasks.map(|task| Run { first: task, last: task }).collect();
+    rerun(world, id, &tasks);
+}
+
+/// Drops the rows of finished tasks, and arranges for those tasks to run again.
+pub fn rerun(world: &mut World, id: JobId, tasks: &ShardSet) {
+    if tasks.is_empty() {
+        return;
+    }
+    let tasks = Runs(tasks.runs().collect());
+    mark_recalled(world, id, &tasks);
+    undo_progress(world, id, &tasks);
+    world.jobs.recall_rows(id, &tasks);
+}

@@ -1,0 +1,36 @@
+//! The results of tasks, which take effect as soon as they are accepted. A signature only settles their pay.
+
+use super::{metering, rows};
+use crate::adapter::{Adapters, TaskVerdict};
+use crate::aggregation::{Outcome, UnsignedResult};
+use crate::rules::base::results::{end_accepted_leases, mark_accepted};
+use crate::world::World;
+use forge_event::{Class, LeaseId, ResultAccepted};
+
+/// Returns whether a result has the values of more tasks than its lease covers.
+///
+/// If results are compared, failures count too. The hub has hashed the result as a whole, so it could not check the
+/// digest of a part that is left after cutting off another.
+pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
+    let LeaseId { job, shard, .. } = result.lease;
+    let (Some(work), Some(inline)) = (world.scheduler.work(job), &result.inline) else { return false };
+    let are_results_compared = world.jobs[job].task_verification().is_some();
+    let adapter = world.jobs[job].adapter(adapters).tasks().expect("the job has tasks");
+    let mut parts = adapter.outcomes(inline);
+    parts.retain(|part| are_results_compared || part.verdict == TaskVerdict::Succeeded);
+    let task_count: u64 = parts.iter().map(|part| u64::from(part.count)).sum();
+    task_count > work.batch_of(shard).count()
+}
+
+/// Bills for accepted results, ends their leases, and gives each task its row or has it run again.
+pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
+    let finished = rows::Finished::read(world, e, adapters).expect("only results of live leases are accepted");
+    let end = mark_accepted(world, e, Outcome::AcceptedTasks);
+    metering::bill_results(world, end, &finished.outcomes);
+    finished.note_outlasting(world, end);
+    end_accepted_leases(world, e, end);
+    // A state that was imported from format 2 can have a lease for the spot check of a task, which nothing awaits.
+    if e.class != Class::Recomputed {
+        finished.record(world, end, adapters);
+    }
+}
