@@ -13,7 +13,7 @@ pub(crate) use absences::Kept;
 pub use enrolments::{Enrolment, EnrolmentState, Enrolments};
 
 use crate::cluster::{Deadline, Now};
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::random::Random;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
@@ -123,9 +123,9 @@ pub struct Agents {
     pools: Pools,
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
-    sessions: CowMap<(NodeId, AgentId), ()>,
+    sessions: CowSet<(NodeId, AgentId)>,
     /// Anchors that have connected at least once and have not been removed.
-    anchors: CowMap<AgentId, ()>,
+    anchors: CowSet<AgentId>,
 }
 
 impl_root!(Agents { providers, enrolments, agent_counts, absences, losses, pools, agents, by_key, sessions, anchors });
@@ -156,23 +156,23 @@ impl Agents {
 
     /// Returns the agents that have a session, ordered by node.
     pub fn connected(&self) -> impl Iterator<Item = AgentId> {
-        self.sessions.keys().map(|(_, id)| *id)
+        self.sessions.iter().map(|(_, id)| *id)
     }
 
     /// Returns the agents that have a session on a node.
     pub fn connected_to(&self, node: NodeId) -> impl Iterator<Item = AgentId> {
-        self.sessions.of(node).map(|(id, ())| *id)
+        self.sessions.of(node).copied()
     }
 
     /// Returns every connected agent once, starting at a random one.
     pub(crate) fn connected_from_random(&self, random: Random) -> impl Iterator<Item = AgentId> {
-        let wrapped = self.sessions.keys_from_random(random).chain(self.sessions.keys());
+        let wrapped = self.sessions.iter_from_random(random).chain(self.sessions.iter());
         wrapped.take(self.sessions.len() as usize).map(|(_, id)| *id)
     }
 
     /// Returns the anchors that have connected at least once and have not been removed.
     pub(crate) fn anchors(&self) -> impl Iterator<Item = AgentId> {
-        self.anchors.keys().copied()
+        self.anchors.iter().copied()
     }
 
     pub(crate) fn is_anchor(&self, id: AgentId) -> bool {
@@ -369,7 +369,7 @@ impl Agents {
                 agent.capabilities = e.capabilities.clone();
                 let is_anchor = agent.anchor;
                 self.anchors.set_member(e.agent, is_anchor);
-                self.sessions.insert((e.node, e.agent), ());
+                self.sessions.insert((e.node, e.agent));
             }
             Event::AgentRejected(e) => {
                 let agent = self.agent_mut(e.agent);

@@ -1,7 +1,7 @@
 //! Offline agents, indexed by the deadline or the job that keeps each of them in the state.
 
 use crate::cluster::Deadline;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::vec::Vec;
 use forge_event::{AgentId, JobId};
@@ -18,8 +18,8 @@ pub(crate) enum Kept {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Absences {
     kept: CowMap<AgentId, Kept>,
-    by_deadline: CowMap<(Deadline, AgentId), ()>,
-    by_job: CowMap<(JobId, AgentId), ()>,
+    by_deadline: CowSet<(Deadline, AgentId)>,
+    by_job: CowSet<(JobId, AgentId)>,
 }
 
 impl_root!(Absences { kept, by_deadline, by_job });
@@ -27,11 +27,11 @@ impl_root!(Absences { kept, by_deadline, by_job });
 impl Absences {
     /// Returns the next agent to forget, and when.
     pub fn next_to_forget(&self) -> Option<(Deadline, AgentId)> {
-        self.by_deadline.first_key().copied()
+        self.by_deadline.first().copied()
     }
 
     pub fn kept_for(&self, job: JobId) -> Vec<AgentId> {
-        self.by_job.of(job).map(|(agent, ())| *agent).collect()
+        self.by_job.of(job).copied().collect()
     }
 
     /// Sets how long an offline agent stays in the state. With `None`, it stays indefinitely.

@@ -1,6 +1,6 @@
 //! Enrolment tokens. The state has only their digests.
 
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::string::String;
@@ -81,7 +81,7 @@ impl Enrolment {
 pub struct Enrolments {
     enrolments: CowMap<EventIndex, Enrolment>,
     by_token: CowMap<Digest, EventIndex>,
-    by_end: CowMap<(Timestamp, EventIndex), ()>,
+    by_end: CowSet<(Timestamp, EventIndex)>,
     counts: CowMap<ProviderId, u32>,
 }
 
@@ -111,7 +111,7 @@ impl Enrolments {
 
     /// Returns the next token to forget, and when.
     pub(crate) fn next_to_forget(&self) -> Option<(Timestamp, EventIndex)> {
-        self.by_end.first_key().map(|(end, id)| (end.after(ENDED_KEPT), *id))
+        self.by_end.first().map(|(end, id)| (end.after(ENDED_KEPT), *id))
     }
 
     /// Checks that a token which is being created is unique and can be used.

@@ -2,7 +2,7 @@
 
 use super::samples::{Sample, Samples};
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::collections::BTreeMap;
@@ -188,7 +188,7 @@ pub struct Machine {
 pub struct Pools {
     pools: CowMap<EventIndex, Arc<Pool>>,
     by_name: CowMap<(ProviderId, String), EventIndex>,
-    by_expiry: CowMap<(Elapsed, EventIndex), ()>,
+    by_expiry: CowSet<(Elapsed, EventIndex)>,
     /// The machines of each pool.
     machines: CowMap<(EventIndex, EventIndex), Machine>,
     /// The pool of each machine.
@@ -240,7 +240,7 @@ impl Pools {
 
     /// Returns the next pool to go offline or to be forgotten, and when.
     pub(crate) fn next_expiry(&self) -> Option<(Elapsed, EventIndex)> {
-        self.by_expiry.first_key().copied()
+        self.by_expiry.first().copied()
     }
 
     /// Checks a poll: a new pool must be within its provider's limit, and a live one must keep its runner.
@@ -382,7 +382,7 @@ impl Pools {
         let pool = Arc::make_mut(self.pools.get_mut(&id).expect("events refer only to known pools"));
         self.by_expiry.remove(&(pool.expiry(), id));
         change(pool);
-        self.by_expiry.insert((pool.expiry(), id), ());
+        self.by_expiry.insert((pool.expiry(), id));
     }
 }
 

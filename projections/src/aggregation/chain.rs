@@ -5,7 +5,7 @@
 
 use crate::adapter::TaskAdapter;
 use crate::cluster::{Deadline, Now};
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -138,7 +138,7 @@ impl ResultChain {
 pub struct ResultChains {
     chains: CowMap<AgentId, Arc<ResultChain>>,
     /// Agents by [`ResultChain::deadline`].
-    deadlines: CowMap<(Deadline, AgentId), ()>,
+    deadlines: CowSet<(Deadline, AgentId)>,
     #[serde(skip)]
     notes: Notes,
 }
@@ -166,7 +166,7 @@ impl Index<AgentId> for ResultChains {
 impl ResultChains {
     /// Returns the agents that have accepted results to sign, most urgent first.
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = (Deadline, AgentId)> {
-        self.deadlines.keys().copied()
+        self.deadlines.iter().copied()
     }
 
     /// Returns all unsigned results of a job that were accepted as work.
@@ -248,7 +248,7 @@ impl ResultChains {
             if let Some(later) = chain.deadline.replace(deadline) {
                 self.deadlines.remove(&(later, agent));
             }
-            self.deadlines.insert((deadline, agent), ());
+            self.deadlines.insert((deadline, agent));
         }
         received
     }
@@ -318,7 +318,7 @@ impl ResultChains {
             self.deadlines.remove(&(old, agent));
         }
         if let Some(deadline) = deadline {
-            self.deadlines.insert((deadline, agent), ());
+            self.deadlines.insert((deadline, agent));
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use super::stored_accumulator::StoredAccumulator;
 use crate::adapter::Accumulator;
-use crate::collections::{CowMap, ShardSet};
+use crate::collections::{CowMap, CowSet, ShardSet};
 use crate::digest::impl_root;
 use crate::jobs::BoundStage;
 use alloc::boxed::Box;
@@ -68,7 +68,7 @@ pub struct Accumulators {
     contributions: CowMap<((StageId, u16), AgentId), Contribution>,
     /// The partitions of removed and suspended agents, which go to the next newcomers. Otherwise dishonest agents that
     /// keep re-enrolling would get into every partition, and no result would survive until the end of the job.
-    vacant: CowMap<(StageId, u16), ()>,
+    vacant: CowSet<(StageId, u16)>,
     /// Sum of [`StageResults::reserved_bytes`] per project.
     reserved_bytes: CowMap<ProjectId, u64>,
 }
@@ -246,7 +246,7 @@ impl Accumulators {
         if let Some(number) = self.agents.get(&(id, agent)) {
             return *number;
         }
-        let vacant = self.vacant.of(id).next().map(|(number, ())| *number);
+        let vacant = self.vacant.of(id).next().copied();
         let number = vacant.unwrap_or_else(|| {
             let stage = self.stage_mut(id);
             stage.agent_count += 1;
@@ -272,7 +272,7 @@ impl Accumulators {
             return (Some(ShardSet::default()), Authors::new());
         };
         if is_leaving {
-            self.vacant.insert((id, own_partition), ());
+            self.vacant.insert((id, own_partition));
         }
         let results = self.stage_mut(id);
         if results.partition_count == 1 {

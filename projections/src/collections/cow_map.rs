@@ -287,18 +287,6 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         removed
     }
 
-    /// Inserts or removes a key of a map that is used as a set. Nothing is written if nothing changes.
-    pub fn set_member(&mut self, key: K, is_member: bool)
-    where
-        V: Default,
-    {
-        if !is_member {
-            self.remove(&key);
-        } else if !self.contains(&key) {
-            self.insert(key, V::default());
-        }
-    }
-
     /// Moves the value of `from`, if any, to the unused key `to`.
     pub fn rekey(&mut self, from: &K, to: K) {
         if self.len == 1 && self.firsts[0] == *from {

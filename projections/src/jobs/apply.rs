@@ -103,7 +103,7 @@ impl Jobs {
         self.jobs.insert(id, job);
         self.identify_program(id, adapter);
         self.set_deadline_indexed(id, true);
-        self.by_project.insert((e.project, id), ());
+        self.by_project.insert((e.project, id));
         self.dependencies.add(id, &e.after);
         self.index_first_effect(id);
     }
@@ -369,7 +369,7 @@ impl Jobs {
     fn finish_stage(&mut self, id: JobId) {
         let job = self.job_mut(id);
         job.state = if job.has_next_stage() { JobState::Running } else { JobState::Reducing };
-        self.effects.insert((self[id].project(), id), ());
+        self.effects.insert((self[id].project(), id));
     }
 
     /// Discards all stages after `last_valid`. If `held` is given, it becomes the job's reserved amount again.
@@ -437,7 +437,7 @@ impl Jobs {
         let mut job = self.jobs.remove(&id).expect("events refer only to existing jobs");
         // A job that was stopped may still have additions whose tasks never finished.
         job.stages.retain(|stage| stage.added.is_none());
-        let was_settled = job.ended_at.is_some_and(|at| self.settled.remove(&(at, id)).is_some());
+        let was_settled = job.ended_at.is_some_and(|at| self.settled.remove(&(at, id)));
         assert!(was_settled, "only a settled job can retire");
         self.by_project.remove(&(job.project(), id));
         self.retired_max = self.retired_max.max(Some(id));

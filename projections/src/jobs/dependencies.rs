@@ -1,7 +1,7 @@
 //! Which unfinished jobs depend on which other jobs.
 
 use super::JobState;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use forge_event::{Dependency, EventIndex, JobId};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ pub(crate) struct Unmet {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Dependencies {
     /// Each dependency, which may have finished or retired, with the unfinished jobs that name it.
-    dependents: CowMap<(JobId, JobId), ()>,
+    dependents: CowSet<(JobId, JobId)>,
     /// Unfinished jobs that have to fail, each with the first of its dependencies that did not succeed.
     unmet: CowMap<JobId, Unmet>,
 }
@@ -29,7 +29,7 @@ impl_root!(Dependencies { dependents, unmet });
 impl Dependencies {
     /// Returns the unfinished jobs that depend on a job, oldest first.
     pub fn dependents(&self, id: JobId) -> impl Iterator<Item = JobId> {
-        self.dependents.of(id).map(|(dependent, ())| *dependent)
+        self.dependents.of(id).copied()
     }
 
     /// Returns the oldest job that has to fail because of a dependency.
@@ -43,7 +43,7 @@ impl Dependencies {
 
     pub(super) fn add(&mut self, id: JobId, after: &[Dependency]) {
         for dependency in after {
-            self.dependents.insert((dependency.job, id), ());
+            self.dependents.insert((dependency.job, id));
         }
     }
 

@@ -35,7 +35,7 @@ pub(crate) use verified::Check;
 pub use verified::{CheckCounts, Dispute, DisputedResult, Independence, TaskVerification};
 
 use crate::cluster::{Cluster, Timeline};
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::{DurationMs, EffectId, Elapsed, EventIndex, JobId, ProjectId, Timestamp};
@@ -71,26 +71,26 @@ pub struct ProjectLoad {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Jobs {
     jobs: CowMap<JobId, Job>,
-    by_project: CowMap<(ProjectId, JobId), ()>,
+    by_project: CowSet<(ProjectId, JobId)>,
     loads: CowMap<ProjectId, ProjectLoad>,
     /// Jobs whose next stage has to be planned, or whose result has to be reduced.
-    effects: CowMap<(ProjectId, JobId), ()>,
+    effects: CowSet<(ProjectId, JobId)>,
     /// Jobs whose current stage or next task is waiting for credits or accumulator memory, in the order of funding.
     /// New jobs (`true`) come after admitted ones, which free what they hold only by finishing.
-    unfunded: CowMap<(ProjectId, (bool, JobId)), ()>,
+    unfunded: CowSet<(ProjectId, (bool, JobId))>,
     /// Unfunded jobs that need more than their own `max_credits`. They are kept out of `unfunded`, because nothing that
     /// their project gains can help them.
-    capped: CowMap<JobId, ()>,
+    capped: CowSet<JobId>,
     /// Projects that can fund their first unfunded job now.
-    fundable: CowMap<ProjectId, ()>,
+    fundable: CowSet<ProjectId>,
     /// Projects that cannot fund their first unfunded job now, but whose daily limit resets at midnight.
-    awaiting_midnight: CowMap<ProjectId, ()>,
+    awaiting_midnight: CowSet<ProjectId>,
     /// The deadlines of unfinished jobs in elapsed time, and as dates.
-    deadlines: CowMap<(Elapsed, JobId), ()>,
-    deadline_dates: CowMap<(Timestamp, JobId), ()>,
+    deadlines: CowSet<(Elapsed, JobId)>,
+    deadline_dates: CowSet<(Timestamp, JobId)>,
     dependencies: Dependencies,
     /// Finished jobs that no event can change any more, by the time at which they ended.
-    settled: CowMap<(Timestamp, JobId), ()>,
+    settled: CowSet<(Timestamp, JobId)>,
     /// Unfinished jobs that have to fail because tasks failed, each with the event that finished the deciding task.
     with_failed_tasks: CowMap<JobId, EventIndex>,
     /// The number of tasks that have ever finished.
@@ -150,7 +150,7 @@ impl Jobs {
 
     /// Returns the finished jobs that no event can change any more with the times at which they ended, oldest first.
     pub fn settled(&self) -> impl Iterator<Item = (Timestamp, JobId)> {
-        self.settled.keys().copied()
+        self.settled.iter().copied()
     }
 
     /// Returns the number of finished jobs that are only waiting to retire.
@@ -165,7 +165,7 @@ impl Jobs {
 
     /// Returns the job that retires next, and when.
     pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
-        let (ended_at, id) = *self.settled.first_key()?;
+        let (ended_at, id) = *self.settled.first()?;
         let must_retire_now = self.settled.len() > SETTLED_JOBS_MAX;
         let due = if must_retire_now { Timestamp(0) } else { ended_at.after(self.retire_after()) };
         Some((due, id))
@@ -184,13 +184,13 @@ impl Jobs {
     /// Returns a project's jobs starting at `first`, oldest first.
     pub fn of_project_from(&self, project: ProjectId, first: JobId) -> impl Iterator<Item = JobId> {
         let keys = self.by_project.range_from(&(project, first));
-        keys.take_while(move |((owner, _), ())| *owner == project).map(|((_, id), ())| *id)
+        keys.take_while(move |(owner, _)| *owner == project).map(|(_, id)| *id)
     }
 
     /// Returns a project's jobs before `end`, newest first.
     pub fn of_project_before(&self, project: ProjectId, end: JobId) -> impl Iterator<Item = JobId> {
         let keys = self.by_project.before(&(project, end));
-        keys.take_while(move |((owner, _), ())| *owner == project).map(|((_, id), ())| *id)
+        keys.take_while(move |(owner, _)| *owner == project).map(|(_, id)| *id)
     }
 
     /// Returns the dependencies between jobs.
@@ -205,7 +205,7 @@ impl Jobs {
 
     /// Returns the jobs that need an effect or are running one, in ascending order starting at `first`.
     pub fn with_effects_from(&self, first: (ProjectId, JobId)) -> impl Iterator<Item = (ProjectId, JobId)> {
-        self.effects.range_from(&first).map(|(key, ())| *key)
+        self.effects.range_from(&first).copied()
     }
 
     /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
@@ -236,15 +236,15 @@ impl Jobs {
 
     /// Returns the job that a project funds next. The order is FIFO, so that small jobs cannot starve a large one.
     pub(crate) fn first_unfunded(&self, project: ProjectId) -> Option<JobId> {
-        self.unfunded.of(project).next().map(|((_, id), ())| *id)
+        self.unfunded.of(project).next().map(|(_, id)| *id)
     }
 
     pub(crate) fn first_fundable_project(&self) -> Option<ProjectId> {
-        self.fundable.first_key().copied()
+        self.fundable.first().copied()
     }
 
     pub(crate) fn projects_awaiting_midnight(&self) -> impl Iterator<Item = ProjectId> {
-        self.awaiting_midnight.keys().copied()
+        self.awaiting_midnight.iter().copied()
     }
 
     /// Returns a job that has to fail because of its tasks.
@@ -261,8 +261,8 @@ impl Jobs {
     ///
     /// A deadline runs on elapsed time. That leaves out a long downtime, so the confirmed date can reach it first.
     pub(crate) fn next_deadline(&self, timeline: &Timeline) -> Option<(Timestamp, JobId)> {
-        let by_elapsed = self.deadlines.first_key().map(|(due, job)| (timeline.now().date_of(*due), *job));
-        let by_date = self.deadline_dates.first_key().map(|(due, job)| (timeline.confirmation_of(*due), *job));
+        let by_elapsed = self.deadlines.first().map(|(due, job)| (timeline.now().date_of(*due), *job));
+        let by_date = self.deadline_dates.first().map(|(due, job)| (timeline.confirmation_of(*due), *job));
         // Both indexes hold the same jobs, so either both values are `None` or neither is.
         by_elapsed.min(by_date)
     }

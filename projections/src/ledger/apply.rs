@@ -32,7 +32,7 @@ impl Ledger {
                 }
                 self.earnings.get_or_default(provider).earned += payout;
                 self.accruals.insert(transfer, accrual);
-                self.accruals_by_job.insert((job, transfer), ());
+                self.accruals_by_job.insert((job, transfer));
             }
             Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job]),
             Event::CreditRefunded(e) => {

@@ -5,7 +5,7 @@
 //! [review](Review) are held until an operator decides.
 
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -56,7 +56,7 @@ pub(crate) struct Holdback {
     /// Each agent's tranches of held earnings, oldest first. No list is empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
     /// Agents by the expiry of their oldest tranche, except frozen ones.
-    expiries: CowMap<(Elapsed, AgentId), ()>,
+    expiries: CowSet<(Elapsed, AgentId)>,
     /// While a review is open, the agent's tranches have nothing from that project.
     reviews: CowMap<(AgentId, ProjectId), Review>,
 }
@@ -106,12 +106,12 @@ impl Holdback {
 
     /// Returns the agents whose oldest tranche has expired.
     pub fn expired(&self, at: Elapsed) -> impl Iterator<Item = AgentId> {
-        self.expiries.keys().take_while(move |(expiry, _)| *expiry <= at).map(|(_, agent)| *agent)
+        self.expiries.iter().take_while(move |(expiry, _)| *expiry <= at).map(|(_, agent)| *agent)
     }
 
     /// Returns when the next holdback period ends.
     pub fn next_expiry(&self) -> Option<Elapsed> {
-        self.expiries.first_key().map(|(expiry, _)| *expiry)
+        self.expiries.first().map(|(expiry, _)| *expiry)
     }
 
     /// Holds back an amount that an agent has earned from a project. Amounts that are released together form a tranche.

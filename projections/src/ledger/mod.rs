@@ -21,7 +21,7 @@ pub use holdback::Review;
 pub(crate) use unpaid::{Refund, UnpaidResults};
 
 use crate::adapter::ShardCosts;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::jobs::Job;
 use account::{Split, transfer};
@@ -104,7 +104,7 @@ pub struct Ledger {
     /// what the hub has spent on the project's spot checks, reruns and refunds.
     verification_budgets: CowMap<ProjectId, Credits>,
     accruals: CowMap<TransferId, Accrual>,
-    accruals_by_job: CowMap<(JobId, TransferId), ()>,
+    accruals_by_job: CowSet<(JobId, TransferId)>,
     earnings: CowMap<ProviderId, Earnings>,
     /// Each user's CPU time. `None` stands for the keys that belong to no user.
     cpu_usage: CowMap<(ProjectId, Option<UserId>), CpuUsage>,

@@ -2,7 +2,7 @@
 //! interrupted.
 
 use crate::cluster::Deadline;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::jobs::EndedAttempt;
 use crate::random::Random;
@@ -117,7 +117,7 @@ pub struct Attempts {
     /// The meters of the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
     /// The metered jobs, ordered by when their escrow runs out ([`Meter::due`]).
-    top_ups: CowMap<(Deadline, JobId), ()>,
+    top_ups: CowSet<(Deadline, JobId)>,
     interrupted: CowMap<Key, Interrupted>,
 }
 
@@ -179,7 +179,7 @@ impl Attempts {
 
     /// Returns the job whose running tasks use up its escrow first, and when.
     pub(crate) fn next_top_up(&self) -> Option<(Deadline, JobId)> {
-        self.top_ups.first_key().copied()
+        self.top_ups.first().copied()
     }
 
     /// Records that a job's escrow was compared with its meter at `now`, and schedules the next top-up for `due`.
@@ -190,7 +190,7 @@ impl Attempts {
             self.top_ups.remove(&(old, job));
         }
         if let Some(due) = due {
-            self.top_ups.insert((due, job), ());
+            self.top_ups.insert((due, job));
         }
     }
 

@@ -51,7 +51,7 @@ pub struct Outvoted {
 impl Workers {
     /// Returns the providers that a project has allowed to run its tasks, in ascending order.
     pub fn allowed_providers(&self, project: ProjectId) -> impl Iterator<Item = ProviderId> {
-        self.allowed_providers.of(project).map(|(provider, ())| *provider)
+        self.allowed_providers.of(project).copied()
     }
 
     /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
@@ -99,7 +99,7 @@ impl Workers {
 
     /// Returns the providers that a user allows to run their jobs in place, in ascending order.
     pub fn trusted_providers(&self, user: UserId) -> impl Iterator<Item = ProviderId> {
-        self.trusted_providers.of(user).map(|(provider, ())| *provider)
+        self.trusted_providers.of(user).copied()
     }
 
     pub(crate) fn set_user_consent(&mut self, e: &UserConsentSet) {

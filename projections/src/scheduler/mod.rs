@@ -60,7 +60,7 @@ pub use worker::Worker;
 pub use workers::Workers;
 
 use crate::cluster::{Cluster, Now};
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::jobs::{EndedAttempt, Job, Jobs};
 use alloc::sync::Arc;
@@ -103,18 +103,18 @@ pub struct Scheduler {
     work: CowMap<JobId, JobWork>,
     queue: Queue,
     /// The jobs that have shards in backoff, by the time at which the first backoff ends.
-    backoffs: CowMap<(Elapsed, JobId), ()>,
+    backoffs: CowSet<(Elapsed, JobId)>,
     /// The jobs that have tasks in the state [`ShardState::Rerunning`].
-    rerunning: CowMap<JobId, ()>,
+    rerunning: CowSet<JobId>,
     /// The requests to cancel tasks that have not been carried out yet.
     cancellations: CowMap<(JobId, ShardIndex), EventIndex>,
     leases: Leases,
     /// Finished jobs that still have leases to revoke.
-    finished: CowMap<JobId, ()>,
+    finished: CowSet<JobId>,
     workers: Workers,
     /// The agents that have a [`Shortage`], by its end.
     #[serde(default)]
-    shortages: CowMap<((Elapsed, JobId), AgentId), ()>,
+    shortages: CowSet<((Elapsed, JobId), AgentId)>,
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
@@ -217,7 +217,7 @@ impl Scheduler {
 
     /// Returns a job that has tasks to requeue after their results.
     pub(crate) fn first_rerunning_job(&self) -> Option<JobId> {
-        self.rerunning.first_key().copied()
+        self.rerunning.first().copied()
     }
 
     /// Returns whether any admitted job is unfinished.
@@ -227,12 +227,12 @@ impl Scheduler {
 
     /// Returns when the next backoff ends.
     pub(crate) fn next_backoff_end(&self) -> Option<Elapsed> {
-        self.backoffs.first_key().map(|(at, _)| *at)
+        self.backoffs.first().map(|(at, _)| *at)
     }
 
     /// Returns a finished job that still has leases.
     pub(crate) fn first_finished_job(&self) -> Option<JobId> {
-        self.finished.first_key().copied()
+        self.finished.first().copied()
     }
 
     /// Gives access to the agents' capacity, which changes independently of any job.
@@ -353,7 +353,7 @@ impl Scheduler {
     ///
     /// Backoffs end one by one in their own order, so the state does not depend on when or how often this is called.
     pub(crate) fn end_backoffs(&mut self, jobs: &Jobs, now: Elapsed) {
-        while let Some(&(at, id)) = self.backoffs.first_key().filter(|(at, _)| *at <= now) {
+        while let Some(&(at, id)) = self.backoffs.first().filter(|(at, _)| *at <= now) {
             let job = &jobs[id];
             self.update(id, job, |work| work.end_backoff(job, at));
         }

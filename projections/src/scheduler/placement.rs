@@ -4,7 +4,7 @@
 
 use super::Scheduler;
 use super::worker::Rank;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::demand::Demand;
 use crate::digest::impl_root;
 use crate::jobs::Job;
@@ -31,7 +31,7 @@ const REGION_PENALTY_PERMILLE: u64 = 100;
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct Locality {
     /// The agents that have run a shard with each shared input, or have uploaded it.
-    holders: CowMap<(Digest, AgentId), ()>,
+    holders: CowSet<(Digest, AgentId)>,
     /// The shared inputs of each agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each unfinished job's shards that went to each region.
@@ -69,7 +69,7 @@ impl Locality {
             self.holders.remove(&(cached.remove(0), agent));
         }
         cached.push(input);
-        self.holders.insert((input, agent), ());
+        self.holders.insert((input, agent));
     }
 
     pub fn forget_job(&mut self, job: JobId) {
@@ -85,7 +85,7 @@ impl Locality {
     /// Returns the agents that have a shard's largest shared input.
     fn cache_holders(&self, job: &Job, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
         let largest = job.stage_of(shard).and_then(|stage| stage.needs.inputs.shared().first());
-        largest.into_iter().flat_map(|(input, _)| self.holders.of(*input)).map(|(agent, ())| *agent)
+        largest.into_iter().flat_map(|(input, _)| self.holders.of(*input)).copied()
     }
 
     /// Returns the share of a job's shards that went to a region, scaled to `whole`.

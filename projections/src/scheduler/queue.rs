@@ -8,7 +8,7 @@
 
 mod competitors;
 
-use crate::collections::{Bound, CowMap, Interner};
+use crate::collections::{Bound, CowMap, CowSet, Interner};
 use crate::demand::Demand;
 use crate::digest::impl_root;
 use alloc::borrow::Cow;
@@ -119,7 +119,7 @@ pub(crate) struct Place {
 struct Level<G: Ord + Copy, M: Ord + Copy> {
     /// The waiting members of each shape and group, by the virtual time at which they were listed. A member that has
     /// been served in another shape since is not moved, so that a charge does not have to visit all of its shapes.
-    waiting: CowMap<Listing<G, M>, ()>,
+    waiting: CowSet<Listing<G, M>>,
     /// The virtual time under which each member is listed in `waiting`.
     listed_at: CowMap<(Shape, G, M), u128>,
     times: CowMap<(G, M), u128>,
@@ -140,7 +140,7 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 
     fn members(&self, shape: Shape, group: G) -> impl Iterator<Item = (u128, M)> {
-        self.waiting.of((shape, group)).map(|(listed, ())| *listed)
+        self.waiting.of((shape, group)).copied()
     }
 
     /// Returns what `find` returns for the member with the lowest virtual time for which it finds anything.
@@ -167,7 +167,7 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         let time = self.time(group, member);
         let key = |time| ((shape, group), (time, member));
         match self.listed_at.insert((shape, group, member), time) {
-            Some(old) => self.waiting.rekey(&key(old), key(time)),
+            Some(old) => self.waiting.replace(&key(old), key(time)),
             None => self.waiting.set_member(key(time), true),
         }
     }
@@ -262,7 +262,7 @@ pub(crate) struct Queue {
     shapes: Interner<Demand>,
     projects: Projects,
     /// Projects at their quota of running shards. Their retries already count towards it, and so may start.
-    throttled: CowMap<ProjectId, ()>,
+    throttled: CowSet<ProjectId>,
     owners: Owners,
     jobs: CowMap<JobId, Member>,
     /// The highest virtual time at which one of each person's jobs was served.

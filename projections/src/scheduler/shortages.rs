@@ -77,19 +77,19 @@ impl Scheduler {
             self.shortages.remove(&(old.until, agent));
         }
         if let Some(new) = shortage {
-            self.shortages.insert((new.until, agent), ());
+            self.shortages.insert((new.until, agent));
         }
         self.workers.update(agent, |worker| worker.shortage = shortage);
     }
 
     /// Returns when the next limit is lifted.
     pub(crate) fn next_shortage_end(&self) -> Option<Elapsed> {
-        self.shortages.first_key().map(|((at, _), _)| *at)
+        self.shortages.first().map(|((at, _), _)| *at)
     }
 
     /// Lifts the limits whose time is up. Like the end of a backoff, that needs no event.
     pub(crate) fn end_shortages(&mut self, now: Elapsed) {
-        while let Some(&((at, _), agent)) = self.shortages.first_key()
+        while let Some(&((at, _), agent)) = self.shortages.first()
             && at <= now
         {
             self.set_shortage(agent, None);
@@ -98,7 +98,7 @@ impl Scheduler {
 
     /// Lifts the limits that a finished job has caused, so that it cannot slow down later ones.
     pub(super) fn end_shortages_of(&mut self, id: JobId) {
-        let limited = self.shortages.keys().filter(|((_, job), _)| *job == id).map(|(_, agent)| *agent);
+        let limited = self.shortages.iter().filter(|((_, job), _)| *job == id).map(|(_, agent)| *agent);
         for agent in Vec::from_iter(limited) {
             self.set_shortage(agent, None);
         }
@@ -110,7 +110,7 @@ impl Scheduler {
             let worker = &self.workers[*agent];
             worker.is_connected && worker.is_idle_for(demand) && self.workers.meets(*agent, demand)
         };
-        let agent = self.shortages.keys().take(EXPLAINED_MAX).map(|(_, agent)| *agent).find(has_room)?;
+        let agent = self.shortages.iter().take(EXPLAINED_MAX).map(|(_, agent)| *agent).find(has_room)?;
         self.workers[agent].shortage
     }
 }

@@ -1,7 +1,7 @@
 //! How each machine has fared in each unfinished job of tasks.
 
 use super::{Claim, Claimed};
-use crate::collections::{CowMap, ShardSet};
+use crate::collections::{CowMap, CowSet, ShardSet};
 use crate::digest::impl_root;
 use crate::jobs::EndedAttempt;
 use crate::random::Random;
@@ -111,7 +111,7 @@ pub struct TrackRecords {
     /// The sum of each job's tallies.
     norms: CowMap<JobId, Tally>,
     /// The machines that have unsettled claims or are set aside.
-    watched: CowMap<(JobId, AgentId), ()>,
+    watched: CowSet<(JobId, AgentId)>,
     /// The latest jobs that have set each agent aside. This only informs people.
     set_aside_by: CowMap<AgentId, Vec<(JobId, Timestamp)>>,
     pub(crate) streaks: super::streaks::Streaks,
@@ -132,13 +132,12 @@ impl TrackRecords {
 
     /// Returns the machines that have unsettled claims in a job, or that it has set aside.
     pub fn watched_in(&self, job: JobId) -> impl Iterator<Item = AgentId> {
-        self.watched.of(job).map(|(agent, ())| *agent)
+        self.watched.of(job).copied()
     }
 
     /// Returns a [sample](CowMap::sample) of the watched machines of all jobs, and whether it leaves any out.
     pub(crate) fn sample(&self, count: usize, random: Random) -> (Vec<(JobId, AgentId)>, bool) {
-        let (sample, is_partial) = self.watched.sample(&(JobId(u64::MAX), AgentId(u64::MAX)), count, random);
-        (sample.into_iter().map(|(key, ())| key).collect(), is_partial)
+        self.watched.sample(&(JobId(u64::MAX), AgentId(u64::MAX)), count, random)
     }
 
     /// Returns the machines behind a job's checkpoints and successful rows, in ascending order.

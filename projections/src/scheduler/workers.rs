@@ -3,7 +3,7 @@
 use super::worker::{Rank, Worker};
 use super::{AgentClass, Outvoted, Room};
 use crate::cluster::Now;
-use crate::collections::{Bound, CowMap, Interner};
+use crate::collections::{Bound, CowMap, CowSet, Interner};
 use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -64,17 +64,17 @@ pub struct Workers {
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
     /// Disconnected agents that still hold leases.
-    in_grace: CowMap<AgentId, ()>,
+    in_grace: CowSet<AgentId>,
     /// The providers that each project allows to run its tasks.
-    pub(super) allowed_providers: CowMap<(ProjectId, ProviderId), ()>,
+    pub(super) allowed_providers: CowSet<(ProjectId, ProviderId)>,
     #[serde(default)]
     pub(super) outvoted: CowMap<(ProjectId, AgentId), Outvoted>,
     /// The providers that each user allows to run their jobs in place.
     #[serde(default)]
-    pub(super) trusted_providers: CowMap<(UserId, ProviderId), ()>,
+    pub(super) trusted_providers: CowSet<(UserId, ProviderId)>,
     /// The users who have ever claimed an agent or allowed a provider to run their jobs in place.
     #[serde(default)]
-    pub(super) in_place_users: CowMap<UserId, ()>,
+    pub(super) in_place_users: CowSet<UserId>,
 }
 
 impl_root!(Workers {
@@ -259,7 +259,7 @@ impl Workers {
 
     /// Returns the disconnected agents that still hold leases.
     pub(crate) fn in_grace(&self) -> impl Iterator<Item = AgentId> {
-        self.in_grace.keys().copied()
+        self.in_grace.iter().copied()
     }
 
     pub(crate) fn enrol(&mut self, id: AgentId, provider: ProviderId, lease_limit: u32, index: EventIndex) {

@@ -15,7 +15,7 @@
 use super::user_storage::UserStorage;
 use super::{TaskBlobs, Upload};
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -112,16 +112,16 @@ pub struct Blobs {
     /// What each job holds, and whether it has declared it an output.
     of_job: CowMap<((ProjectId, JobId), Digest), bool>,
     /// The entries of `of_job`, indexed by blob.
-    holders: CowMap<((ProjectId, Digest), JobId), ()>,
+    holders: CowSet<((ProjectId, Digest), JobId)>,
     /// The uploads that no job holds, by [`Blob::used_at`].
-    unused: CowMap<(ProjectId, (Timestamp, Digest)), ()>,
+    unused: CowSet<(ProjectId, (Timestamp, Digest))>,
     /// The unused uploads that were made only in order to submit a job, oldest first.
-    unclaimed: CowMap<(Timestamp, (ProjectId, Digest)), ()>,
+    unclaimed: CowSet<(Timestamp, (ProjectId, Digest))>,
     of_tasks: TaskBlobs,
     /// The blobs that each unfinished job holds here for its additions, oldest first.
     added: CowMap<JobId, VecDeque<Digest>>,
     /// Unfinished jobs that do not hold all the files in their manifest yet.
-    unlisted: CowMap<(ProjectId, JobId), ()>,
+    unlisted: CowSet<(ProjectId, JobId)>,
     /// Blobs without a holder that are kept because a job's unread manifest may list them, each with the newest such
     /// job.
     spared: CowMap<(ProjectId, Digest), JobId>,
@@ -233,17 +233,17 @@ impl Blobs {
 
     /// Returns the jobs that hold a blob, oldest first.
     pub fn holders(&self, project: ProjectId, digest: &Digest) -> impl Iterator<Item = JobId> {
-        self.holders.of((project, *digest)).map(|(job, ())| *job)
+        self.holders.of((project, *digest)).copied()
     }
 
     /// Returns the uploads that no job holds with their [`Blob::used_at`], least recently used first.
     pub fn unused(&self, project: ProjectId) -> impl Iterator<Item = (Timestamp, Digest)> {
-        self.unused.of(project).map(|(unused, ())| *unused)
+        self.unused.of(project).copied()
     }
 
     /// Returns the implicit uploads that no job has used with their [`Blob::used_at`], oldest first.
     pub fn unclaimed(&self) -> impl Iterator<Item = (Timestamp, (ProjectId, Digest))> {
-        self.unclaimed.iter().map(|(unclaimed, ())| *unclaimed)
+        self.unclaimed.iter().copied()
     }
 
     /// Returns the totals of the blobs that tasks have uploaded.
@@ -421,7 +421,7 @@ impl Blobs {
         if is_unread {
             return;
         }
-        let oldest_unread = self.unlisted.of(project).next().map(|(job, ())| *job);
+        let oldest_unread = self.unlisted.of(project).next().copied();
         let unneeded = self
             .spared
             .of(project)
@@ -478,7 +478,7 @@ impl Blobs {
 
     fn add_holder(&mut self, project: ProjectId, digest: Digest, job: JobId, is_output: bool) {
         *self.of_job.get_or_default(((project, job), digest)) |= is_output;
-        self.holders.insert(((project, digest), job), ());
+        self.holders.insert(((project, digest), job));
     }
 
     fn remove_holder(&mut self, project: ProjectId, digest: Digest, job: JobId) {
@@ -501,11 +501,11 @@ impl Blobs {
         // No job holds the blob, but an upload or a claim does. Index it by its last use, so that it can expire.
         if is_uploaded || claim_count > 0 {
             self.unclaimed.set_member((used_at, (project, digest)), !is_uploaded);
-            self.unused.insert((project, (used_at, digest)), ());
+            self.unused.insert((project, (used_at, digest)));
             return;
         }
         // Nothing holds the blob. Spare it while the project has a job whose unread manifest may list it.
-        let newest_unread = self.unlisted.before(&(project, JobId(u64::MAX))).next().map(|(unread, ())| *unread);
+        let newest_unread = self.unlisted.before(&(project, JobId(u64::MAX))).next().copied();
         match newest_unread.filter(|(entry_project, _)| *entry_project == project) {
             Some((_, job)) => drop(self.spared.insert((project, digest), job)),
             None => self.remove(project, digest),

@@ -16,7 +16,7 @@ pub use users::{Key, User, Users};
 
 use crate::adapter::UploadLimit;
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::{
@@ -52,9 +52,9 @@ pub struct Tenants {
     requests: CowMap<(ProjectId, Digest), PriorRequest>,
     request_counts: CowMap<ProjectId, u64>,
     user_request_counts: CowMap<UserId, u64>,
-    request_expiries: CowMap<(Elapsed, ProjectId, Digest), ()>,
+    request_expiries: CowSet<(Elapsed, ProjectId, Digest)>,
     /// The remembered idempotency keys, by project and then in order of expiry.
-    project_request_expiries: CowMap<(ProjectId, (Elapsed, Digest)), ()>,
+    project_request_expiries: CowSet<(ProjectId, (Elapsed, Digest))>,
     blobs: Blobs,
     cluster_retention: Option<DurationMs>,
 }
@@ -229,7 +229,7 @@ impl Tenants {
         // Each new key evicts up to two expired ones, so no single event pays for a full sweep.
         for _ in 0..2 {
             if let Some((_, scope, key)) =
-                self.request_expiries.first_key().copied().filter(|(end, ..)| *end <= now.elapsed)
+                self.request_expiries.first().copied().filter(|(end, ..)| *end <= now.elapsed)
             {
                 self.forget(scope, key);
             }
@@ -243,11 +243,11 @@ impl Tenants {
         if let Some(expired) = self.expired_request(scope, now.elapsed) {
             self.forget(scope, expired);
         }
-        self.project_request_expiries.insert((scope, (expires_at, idempotency)), ());
+        self.project_request_expiries.insert((scope, (expires_at, idempotency)));
         let user = self.user_of(by.key);
         let prior = PriorRequest { request: by.request, index: now.index, expires_at, user };
         self.requests.insert((scope, idempotency), prior);
-        self.request_expiries.insert((expires_at, scope, idempotency), ());
+        self.request_expiries.insert((expires_at, scope, idempotency));
         *self.request_counts.get_or_default(scope) += 1;
         if let Some(user) = user {
             *self.user_request_counts.get_or_default(user) += 1;
@@ -256,7 +256,7 @@ impl Tenants {
 
     /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
     fn expired_request(&self, scope: ProjectId, at: Elapsed) -> Option<Digest> {
-        let ((expires_at, idempotency), ()) = self.project_request_expiries.of(scope).next()?;
+        let (expires_at, idempotency) = self.project_request_expiries.of(scope).next()?;
         if *expires_at <= at { Some(*idempotency) } else { None }
     }
 

@@ -4,7 +4,7 @@
 //! the jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
 
 use super::BlobUsage;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use alloc::vec::Vec;
 use forge_event::{EventIndex, JobId, ProjectId, UserId};
@@ -24,9 +24,9 @@ pub struct TaskBlobs {
     /// Each source's project, total and owner.
     totals: CowMap<JobId, (ProjectId, BlobUsage, Option<UserId>)>,
     /// Each holder with its sources.
-    sources: CowMap<(JobId, JobId), ()>,
+    sources: CowSet<(JobId, JobId)>,
     /// Each source with its holders.
-    holders: CowMap<(JobId, JobId), ()>,
+    holders: CowSet<(JobId, JobId)>,
 }
 
 impl_root!(TaskBlobs { totals, sources, holders });
@@ -49,7 +49,7 @@ impl TaskBlobs {
 
     /// Returns the jobs that keep the blobs that the tasks of `source` uploaded.
     pub fn holders(&self, source: JobId) -> impl Iterator<Item = JobId> {
-        self.holders.of(source).map(|(job, ())| *job)
+        self.holders.of(source).copied()
     }
 
     /// Returns a project's sources with the size of their blobs.
@@ -89,11 +89,11 @@ impl TaskBlobs {
     }
 
     pub(super) fn sources_of(&self, job: JobId) -> Vec<JobId> {
-        self.sources.of(job).map(|(source, ())| *source).collect()
+        self.sources.of(job).copied().collect()
     }
 
     pub(super) fn hold(&mut self, source: JobId, job: JobId) {
-        self.sources.insert((job, source), ());
-        self.holders.insert((source, job), ());
+        self.sources.insert((job, source));
+        self.holders.insert((source, job));
     }
 }

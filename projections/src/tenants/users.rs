@@ -3,7 +3,7 @@
 //! Neither is ever forgotten, because jobs and events refer to them. Requests can therefore create only so many.
 
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use alloc::format;
@@ -102,10 +102,10 @@ pub struct Users {
     /// The unfinished jobs of removed users, each with the `user.removed` event.
     orphans: CowMap<JobId, EventIndex>,
     keys: CowMap<KeyId, Key>,
-    user_keys: CowMap<(UserId, KeyId), ()>,
+    user_keys: CowSet<(UserId, KeyId)>,
     key_counts: CowMap<ProjectId, u32>,
     /// The keys for which [`Key::is_permanent_admin`] holds.
-    permanent_admins: CowMap<KeyId, ()>,
+    permanent_admins: CowSet<KeyId>,
 }
 
 impl_root!(Users { users, names, orphans, keys, user_keys, key_counts, permanent_admins });
@@ -140,7 +140,7 @@ impl Users {
 
     /// Returns all keys that a user has ever had.
     pub fn keys_of(&self, user: UserId) -> impl Iterator<Item = (KeyId, &Key)> {
-        self.user_keys.of(user).filter_map(|(id, ())| Some((*id, self.key(*id)?)))
+        self.user_keys.of(user).filter_map(|id| Some((*id, self.key(*id)?)))
     }
 
     /// Returns whether a user has a key that works, other than an invitation.
@@ -288,7 +288,7 @@ impl Users {
     /// Checks that the cluster can be operated without these keys. A remaining key that expires would only postpone the
     /// lockout.
     fn check_operator_remains(&self, action: &str, ending: &[KeyId]) -> Admitted {
-        ensure(self.permanent_admins.keys().any(|key| !ending.contains(key)), || {
+        ensure(self.permanent_admins.iter().any(|key| !ending.contains(key)), || {
             let reason = "that would end the last key with `cluster:admin` that does not expire; create another one \
                           first, or invite another operator";
             Rejection::invalid_transition(action, reason)
@@ -366,7 +366,7 @@ impl Users {
         self.permanent_admins.set_member(id, key.is_permanent_admin());
         self.keys.insert(id, key);
         if let Some(user) = user {
-            self.user_keys.insert((user, id), ());
+            self.user_keys.insert((user, id));
             *self.key_counts.get_or_default(project.unwrap_or_default()) += 1;
         }
     }

@@ -1,7 +1,7 @@
 //! Spot checks: results that are sampled at random and recomputed by other agents.
 
 use crate::cluster::Now;
-use crate::collections::CowMap;
+use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::random::Random;
 use alloc::collections::{BTreeSet, VecDeque};
@@ -116,7 +116,7 @@ pub struct SpotChecks {
     /// The number of each agent's results in `open`.
     open_counts: CowMap<AgentId, u32>,
     /// The open checks that no agent is working on, by the time at which they are ready.
-    waiting: CowMap<(Elapsed, JobId, ShardIndex), ()>,
+    waiting: CowSet<(Elapsed, JobId, ShardIndex)>,
     /// Results that a single agent confirmed, by that witness and in the order of confirmation.
     witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
     /// Results that later work reads, and that no anchor or other provider has confirmed. If that work fails, they are
@@ -185,12 +185,12 @@ impl SpotChecks {
     /// Returns a [sample](CowMap::sample) of the checks that are ready to be assigned, and whether it leaves any out.
     pub(crate) fn ready(&self, at: Elapsed, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
         let (sample, is_partial) = self.waiting.sample(&(at, JobId(u64::MAX), 0), count, random);
-        (sample.into_iter().map(|((_, job, shard), ())| (job, shard)).collect(), is_partial)
+        (sample.into_iter().map(|(_, job, shard)| (job, shard)).collect(), is_partial)
     }
 
     /// Returns the next time after `at` at which a check becomes ready.
     pub(crate) fn next_ready(&self, at: Elapsed) -> Option<Elapsed> {
-        self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|((at, ..), ())| *at)
+        self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|(at, ..)| *at)
     }
 
     pub(crate) fn clear_notes(&mut self) {
@@ -262,7 +262,7 @@ impl SpotChecks {
     pub(crate) fn add(&mut self, check: SpotCheck) {
         let LeaseId { job, shard, .. } = check.result.lease;
         *self.open_counts.get_or_default(check.result.agent) += 1;
-        self.waiting.insert((check.ready_at.expect("a new check is waiting"), job, shard), ());
+        self.waiting.insert((check.ready_at.expect("a new check is waiting"), job, shard));
         self.open.insert((job, shard), Arc::new(check));
     }
 
@@ -286,7 +286,7 @@ impl SpotChecks {
         if let Some(old) = check.ready_at.replace(now.elapsed.after(delay)) {
             self.waiting.remove(&(old, job, shard));
         }
-        self.waiting.insert((now.elapsed.after(delay), job, shard), ());
+        self.waiting.insert((now.elapsed.after(delay), job, shard));
         check.origin = now.index;
         Some(check)
     }
@@ -398,7 +398,7 @@ impl SpotChecks {
     /// Drops the checks of an imported job of tasks, which `open_counts` does not include.
     pub(crate) fn drop_imported(&mut self, job: JobId) {
         self.open.take_of(job);
-        self.waiting.retain(|(_, other, _), ()| *other != job);
+        self.waiting.retain(|(_, other, _)| *other != job);
     }
 
     pub(super) fn forget_agent(&mut self, agent: AgentId) {

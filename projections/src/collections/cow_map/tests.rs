@@ -70,7 +70,7 @@ fn clone_does_not_see_later_writes() {
 fn random_start_is_uniform() {
     let mut map: CowMap<u64, ()> = CowMap::default();
     for n in 0..1000 {
-        map.set_member(n, true);
+        map.insert(n, ());
     }
     // Leaves chunks of very different lengths.
     map.retain(|n, ()| n % 64 <= 2 || n % 128 >= 64);
@@ -127,7 +127,7 @@ fn search_skips_whole_chunks() {
 fn samples_reach_every_item_that_is_due() {
     let mut map: CowMap<u32, ()> = CowMap::default();
     for n in 0..300 {
-        map.set_member(n, true);
+        map.insert(n, ());
     }
     for last in [0, 5, 6, 8, 200] {
         let mut seen = BTreeSet::new();
