@@ -362,8 +362,8 @@ impl Agents {
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
                 let draining = agent.drain.is_some();
-                let is_shutting_down = false;
-                agent.session = Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down, joined: index });
+                agent.session =
+                    Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down: false, joined: index });
                 agent.lost = None;
                 agent.incompatibility = None;
                 agent.capabilities = e.capabilities.clone();

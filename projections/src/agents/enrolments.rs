@@ -36,20 +36,17 @@ impl Enrolment {
     pub fn new(
         EnrolmentCreated { provider, anchor, name, expires_at, uses_max, token_digest }: EnrolmentCreated,
     ) -> Self {
-        let use_count = 0;
-        let is_revoked = false;
-        let ends_at = None;
         Enrolment {
             provider,
             anchor,
             name,
             expires_at,
             uses_max,
-            use_count,
+            use_count: 0,
             agent_count: 0,
-            is_revoked,
+            is_revoked: false,
             token_digest,
-            ends_at,
+            ends_at: None,
         }
     }
 

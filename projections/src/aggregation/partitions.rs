@@ -147,12 +147,20 @@ impl Accumulators {
         contributions.filter(|(_, contribution)| contribution.unchecked_count > 0).map(|((_, agent), _)| *agent)
     }
 
-    /// Records that an agent's result for a whole shard was confirmed, or that its confirmation was withdrawn.
-    pub(crate) fn set_checked(&mut self, stage: StageId, agent: AgentId, is_checked: bool) {
+    /// Records that one of an agent's results for a whole shard has been confirmed.
+    pub(crate) fn confirm(&mut self, stage: StageId, agent: AgentId) {
+        self.contribution_mut(stage, agent).unchecked_count -= 1;
+    }
+
+    /// Records that the confirmation of one of an agent's results no longer counts.
+    pub(crate) fn withdraw_confirmation(&mut self, stage: StageId, agent: AgentId) {
+        self.contribution_mut(stage, agent).unchecked_count += 1;
+    }
+
+    fn contribution_mut(&mut self, stage: StageId, agent: AgentId) -> &mut Contribution {
         let partition = self.agents.get(&(stage, agent)).copied();
         let contribution = partition.and_then(|partition| self.contributions.get_mut(&((stage, partition), agent)));
-        let unchecked = &mut contribution.expect("only results in an accumulator are checked").unchecked_count;
-        *unchecked = if is_checked { *unchecked - 1 } else { *unchecked + 1 };
+        contribution.expect("only results in an accumulator are checked")
     }
 
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.

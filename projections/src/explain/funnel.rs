@@ -11,6 +11,16 @@ use alloc::vec::Vec;
 use forge_contract::states::Mismatch;
 use forge_event::{AgentId, ShardId};
 
+/// Whether an agent that meets a shard's demand could be given the shard now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    /// The agent has the capacity, but the rules object to it.
+    Avoided,
+    /// The agent has no free capacity.
+    Full,
+}
+
 impl Explainer<'_> {
     /// Adds what takes a scan of all agents to the reason why a shard is pending, unless the agents have no part in it.
     pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, sees_agents: bool) {
@@ -50,9 +60,14 @@ impl Explainer<'_> {
         let mut remaining_counts = alloc::vec![0u64; conditions_end + final_filters.len()];
         let mut listed_agents = Vec::new();
         for (id, agent) in self.agents.iter() {
-            let has_room = self.scheduler.workers()[id].room_for(required) > 0;
-            let is_avoided = has_room && objection_to(id).is_some();
-            let last_passed = self.last_passed_filter(id, required, &conditions, is_avoided, has_room);
+            let readiness = if self.scheduler.workers()[id].room_for(required) == 0 {
+                Readiness::Full
+            } else if objection_to(id).is_some() {
+                Readiness::Avoided
+            } else {
+                Readiness::Ready
+            };
+            let last_passed = self.last_passed_filter(id, required, &conditions, readiness);
             for count in remaining_counts[..=last_passed].iter_mut() {
                 *count += 1;
             }
@@ -88,9 +103,7 @@ impl Explainer<'_> {
         codes.extend(conditions.iter().map(|condition| condition.code));
         codes.push(Mismatch::Draining);
         self.agents.iter().filter_map(move |(id, _)| {
-            let is_avoided = false;
-            let has_room = true;
-            let code = codes.get(self.last_passed_filter(id, demand, &conditions, is_avoided, has_room))?;
+            let code = codes.get(self.last_passed_filter(id, demand, &conditions, Readiness::Ready))?;
             Some((id, *code))
         })
     }
@@ -116,8 +129,7 @@ impl Explainer<'_> {
         id: AgentId,
         demand: &Demand,
         conditions: &[Condition],
-        is_avoided: bool,
-        has_room: bool,
+        readiness: Readiness,
     ) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
         // Filter 0 is "enrolled" and filter 1 is "connected". The conditions follow.
@@ -125,7 +137,7 @@ impl Explainer<'_> {
         if met_count != conditions.len() {
             return 1 + met_count;
         }
-        let final_filters = [!session.draining, !is_avoided, has_room];
+        let final_filters = [!session.draining, readiness != Readiness::Avoided, readiness != Readiness::Full];
         1 + met_count + final_filters.into_iter().take_while(|passes| *passes).count()
     }
 

@@ -52,6 +52,17 @@ impl ProjectLoad {
     }
 }
 
+/// When a project can fund the first of its jobs that is waiting for credits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fundability {
+    /// The job can be funded now, or has nothing left to wait for and will fail.
+    Now,
+    /// The project has a daily limit, which starts again at midnight UTC.
+    PerhapsAfterMidnight,
+    /// No job is waiting, or it has to wait for another event.
+    NotNow,
+}
+
 impl Jobs {
     /// Changes a job, and keeps its project's load in step.
     pub(super) fn update(&mut self, id: JobId, change: impl FnOnce(&mut Job)) {
@@ -238,10 +249,10 @@ impl Jobs {
         self.capped.set_member(id, is_capped);
     }
 
-    /// Records whether a project can fund its first unfunded job now, or may be able to after midnight.
-    pub(crate) fn set_fundable(&mut self, project: ProjectId, now: bool, after_midnight: bool) {
-        self.fundable.set_member(project, now);
-        self.awaiting_midnight.set_member(project, after_midnight);
+    /// Records when a project can fund its first unfunded job.
+    pub(crate) fn set_fundability(&mut self, project: ProjectId, fundability: Fundability) {
+        self.fundable.set_member(project, fundability == Fundability::Now);
+        self.awaiting_midnight.set_member(project, fundability == Fundability::PerhapsAfterMidnight);
     }
 
     /// Records that the `price` of the current stage is covered.

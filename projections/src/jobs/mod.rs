@@ -18,6 +18,7 @@ mod task_usage;
 mod verified;
 
 pub use additions::{AddedStage, Addition, AdditionSummary, patched_spec, spec_patch};
+pub(crate) use apply::Fundability;
 pub(crate) use bound_stage::BoundStage;
 pub use dependencies::Dependencies;
 pub use excluded::ExcludedAgent;

@@ -10,6 +10,13 @@ use forge_event::{
     AgentId, CreditAccrued, CreditVoided, Credits, Elapsed, Event, EventIndex, JobId, ProjectId, Timestamp, TransferId,
 };
 
+/// What has become of results that were paid for before they were signed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Resolution {
+    Signed,
+    Voided,
+}
+
 impl Ledger {
     /// Applies an event about prices, credits or payouts, and returns the entries that it posted.
     ///
@@ -114,11 +121,13 @@ impl Ledger {
     }
 
     /// Subtracts `count` signed or voided results from an accrual's unsigned count, and returns its previous state.
-    fn resolve(&mut self, id: TransferId, count: u64, are_voided: bool) -> Accrual {
+    fn resolve(&mut self, id: TransferId, count: u64, resolution: Resolution) -> Accrual {
         let accrual = self.accruals.get_mut(&id).expect("an accrual is kept while it has unsigned results");
         let before = accrual.clone();
         accrual.unsigned_count -= count;
-        accrual.count -= if are_voided { count } else { 0 };
+        if resolution == Resolution::Voided {
+            accrual.count -= count;
+        }
         if accrual.unsigned_count == 0 {
             self.accruals.remove(&id);
             self.accruals_by_job.remove(&(before.job, id));
@@ -129,8 +138,7 @@ impl Ledger {
     /// Reverses the payment for results that were not signed in time, and returns the entries of the refund.
     fn void(&mut self, e: &CreditVoided, job: &Job) -> Vec<Entry> {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
-        let are_voided = true;
-        let accrual = self.resolve(e.of, count, are_voided);
+        let accrual = self.resolve(e.of, count, Resolution::Voided);
         // Reverse the difference between the payment's totals before and after voiding. Pricing the `count` voided
         // results on their own could round differently, and leave a remainder.
         let before = self.split(&accrual, accrual.count);
@@ -161,8 +169,7 @@ impl Ledger {
         is_frozen: bool,
         now: Now,
     ) {
-        let are_voided = false;
-        let accrual = self.resolve(id, count, are_voided);
+        let accrual = self.resolve(id, count, Resolution::Signed);
         // Use the difference of two cumulative payouts, so that the rounded parts add up to the total.
         let signed_count = accrual.count - accrual.unsigned_count;
         let before = self.split(&accrual, signed_count);

@@ -158,8 +158,7 @@ impl Holdback {
         let mut tranches = self.remove(agent);
         let releasable_count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
         let last_event = tranches.drain(..releasable_count).map(|tranche| tranche.last).max();
-        let is_frozen = false;
-        self.insert(agent, tranches, is_frozen);
+        self.insert(agent, tranches);
         last_event
     }
 
@@ -186,13 +185,15 @@ impl Holdback {
         }
         assert!(amount.0 == 0, "only held earnings can be taken");
         tranches.retain(|tranche| tranche.amounts.values().any(|held| held.0 > 0));
-        self.insert(agent, tranches, is_frozen);
+        self.insert(agent, tranches);
+        self.set_frozen(agent, is_frozen);
     }
 
-    fn insert(&mut self, agent: AgentId, tranches: Vec<Tranche>, is_frozen: bool) {
+    /// Stores an agent's tranches, which are not frozen.
+    fn insert(&mut self, agent: AgentId, tranches: Vec<Tranche>) {
         if !tranches.is_empty() {
             self.tranches.insert(agent, tranches);
-            self.set_frozen(agent, is_frozen);
+            self.set_frozen(agent, false);
         }
     }
 

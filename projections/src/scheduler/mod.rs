@@ -68,7 +68,7 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
 use notes::Notes;
 use placement::Locality;
-use queue::Queue;
+use queue::{Activity, Queue};
 use serde::{Deserialize, Serialize};
 use speculation::Speculation;
 use timing::TimingProfiles;
@@ -287,23 +287,21 @@ impl Scheduler {
 
     /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
     pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
-        let is_arrival = false;
-        self.list_parts(id, job, is_arrival);
+        self.list_parts(id, job, Activity::Continuous);
     }
 
     /// Gives a job new work. The job gains no advantage from having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
         change(self.work.get_mut(&id).expect("the job is unfinished and admitted"));
-        let is_arrival = true;
-        self.list_parts(id, job, is_arrival);
+        self.list_parts(id, job, Activity::Arriving);
     }
 
     /// Replaces a job's entries in the queue with its waiting parts. A paused job has none.
-    fn list_parts(&mut self, id: JobId, job: &Job, is_arrival: bool) {
+    fn list_parts(&mut self, id: JobId, job: &Job, activity: Activity) {
         let work = self.work.get(&id).expect("the job is unfinished and admitted");
         let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
         let parts = if work.is_paused { Vec::new() } else { work.parts().map(describe).collect() };
-        self.queue.set_parts(id, &parts, is_arrival);
+        self.queue.set_parts(id, &parts, activity);
     }
 
     /// Queues the shards of a new stage for their first attempt.
@@ -391,10 +389,10 @@ impl Scheduler {
         let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
         // A job that returns to the queue normally gets no fair-share credit for the time that it was away. One that
         // ran out of escrow and was topped up in the same batch was never idle, so it keeps its place.
-        let is_arrival = work.starved_at != Some(now);
+        let activity = if work.starved_at == Some(now) { Activity::Continuous } else { Activity::Arriving };
         work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
-        self.list_parts(id, job, is_arrival);
+        self.list_parts(id, job, activity);
         if is_paused {
             self.speculation.unwatch_job(id);
         } else {

@@ -298,6 +298,14 @@ struct Search<'a> {
     progress: &'a [Progress],
 }
 
+/// Whether a job whose entries are being replaced has been competing for agents all along.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Activity {
+    Continuous,
+    /// The job has new work or has been resumed, so it may have been idle until now.
+    Arriving,
+}
+
 impl Queue {
     /// Returns the distinct demands that queued work makes on agents.
     pub fn shapes(&self) -> &Interner<Demand> {
@@ -379,8 +387,7 @@ impl Queue {
     }
 
     pub(super) fn remove_job(&mut self, job: JobId) {
-        let is_arrival = false;
-        self.set_parts(job, &[], is_arrival);
+        self.set_parts(job, &[], Activity::Continuous);
         self.jobs.remove(&job);
     }
 
@@ -393,9 +400,7 @@ impl Queue {
     }
 
     /// Replaces a job's entries. Each waiting part is given with a demand of its shape, and with its size.
-    ///
-    /// `is_arrival` is set if the job has new work or has been resumed, so that it may have been idle until now.
-    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)], is_arrival: bool) {
+    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)], activity: Activity) {
         let old = self.jobs.get(&job).expect("the job is admitted");
         let is_unchanged = old.entries.len() == parts.len()
             && old.entries.iter().zip(parts).all(|(entry, (part, demand, size))| {
@@ -408,7 +413,7 @@ impl Queue {
         let mut new = Member { entries: Vec::new(), ..old };
         for &(part, ref demand, size) in parts {
             let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
-            if is_arrival {
+            if activity == Activity::Arriving {
                 let floor = self.catch_up(&old, &entry);
                 // A new job (virtual time 0) starts slightly behind the floor. The offset shrinks with its priority, so
                 // that of several new jobs, the one with the highest priority is served first.

@@ -133,6 +133,22 @@ pub struct Blobs {
 
 impl_root!(Blobs { known, of_project, usage, of_users, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
 
+/// What a blob is to the job that refers to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum BlobRole {
+    /// A file of the job's result.
+    Output,
+    /// An input or an intermediate file.
+    Other,
+}
+
+/// What becomes of a job's outputs when it finishes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Outputs {
+    Keep,
+    Release,
+}
+
 impl Blobs {
     /// Returns a project's record of a blob, whether or not clients can see it.
     pub fn get(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
@@ -313,8 +329,8 @@ impl Blobs {
         }
     }
 
-    /// Records a blob, which its job or else the upload then holds. `is_output` declares it an output of that job.
-    pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, is_output: bool, now: Now) {
+    /// Records a blob, which its job or else the upload then holds. `role` is what the blob is to that job.
+    pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, role: BlobRole, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
             let blob =
                 Blob { bytes: e.bytes, recorded: now.index, stored_by, is_private: e.is_private, ..Blob::default() };
@@ -324,7 +340,7 @@ impl Blobs {
             self.usage.get_or_default(e.project).add(e.bytes);
         }
         if let Some(job) = e.job {
-            self.add_holder(e.project, e.digest, job, is_output);
+            self.add_holder(e.project, e.digest, job, role);
         }
         self.update(e.project, e.digest, |blob| {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
@@ -347,7 +363,8 @@ impl Blobs {
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
         let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
         let colleagues_upload = existing.filter(|blob| blob.owner != user).cloned();
-        self.record(e, user, e.name.is_some(), now);
+        let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
+        self.record(e, user, role, now);
         self.update(e.project, e.digest, |blob| match colleagues_upload {
             None => blob.owner = user,
             Some(before) => {
@@ -376,8 +393,7 @@ impl Blobs {
     /// Has an unfinished job hold blobs that the project has.
     pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
-            let is_output = false;
-            self.add_holder(project, *digest, job, is_output);
+            self.add_holder(project, *digest, job, BlobRole::Other);
             self.update(project, *digest, |blob| blob.claim_count = blob.claim_count.saturating_sub(1));
         }
     }
@@ -432,14 +448,14 @@ impl Blobs {
         }
     }
 
-    /// Releases what a job holds when it finishes, except implicit uploads, and its outputs if it `keeps_outputs`.
-    pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, keeps_outputs: bool, at: Timestamp) {
+    /// Releases what a job holds when it finishes, except implicit uploads, and the outputs that it keeps.
+    pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, outputs: Outputs, at: Timestamp) {
         self.forget_all_uploads(job);
         self.added.remove(&job);
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.held_by(project, job) {
-            let is_kept =
-                (is_output && keeps_outputs) || self.get(project, &digest).is_some_and(|blob| blob.is_implicit);
+            let is_kept = (is_output && outputs == Outputs::Keep)
+                || self.get(project, &digest).is_some_and(|blob| blob.is_implicit);
             if !is_kept {
                 self.remove_holder(project, digest, job);
             }
@@ -476,8 +492,8 @@ impl Blobs {
         self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
     }
 
-    fn add_holder(&mut self, project: ProjectId, digest: Digest, job: JobId, is_output: bool) {
-        *self.of_job.get_or_default(((project, job), digest)) |= is_output;
+    fn add_holder(&mut self, project: ProjectId, digest: Digest, job: JobId, role: BlobRole) {
+        *self.of_job.get_or_default(((project, job), digest)) |= role == BlobRole::Output;
         self.holders.insert(((project, digest), job));
     }
 

@@ -8,6 +8,7 @@ mod user_storage;
 mod users;
 
 pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
+pub(crate) use blobs::{BlobRole, Outputs};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project};
 pub use task_blobs::TaskBlobs;

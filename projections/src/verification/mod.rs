@@ -77,6 +77,13 @@ pub struct Verification {
 
 impl_root!(Verification { settings, trust, spot_checks, recalls, jobs, program_marks, marks; recent });
 
+/// What a spot check has found out about the result that it was chosen for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CheckOutcome {
+    Confirmed,
+    Wrong,
+}
+
 impl Verification {
     /// Returns the operator's value for a setting, or its default.
     pub fn setting(&self, setting: VerificationSetting) -> u32 {
@@ -226,9 +233,9 @@ impl Verification {
     /// Adds the outcome of a spot check to the sample that error bounds are computed from.
     ///
     /// A result from quarantine is left out: all of those are checked, so they would bias the sample.
-    pub(crate) fn record_outcome(&mut self, result: &SignedResult, is_wrong: bool) {
+    pub(crate) fn record_outcome(&mut self, result: &SignedResult, outcome: CheckOutcome) {
         if !self.trust[result.agent].was_suspect_at(result.received) {
-            self.recent.add(is_wrong);
+            self.recent.add(outcome == CheckOutcome::Wrong);
         }
     }
 
@@ -237,11 +244,20 @@ impl Verification {
         self.recent.add(true);
     }
 
-    /// Adjusts the number of a job's results that were confirmed, and adds to its missed checks.
-    pub(crate) fn tally(&mut self, id: JobId, confirmed: i64, missed: u64) {
+    /// Adds to the number of a job's results that have been confirmed.
+    pub(crate) fn count_confirmed(&mut self, id: JobId, count: u64) {
+        self.jobs.get_or_default(id).confirmed_count += count;
+    }
+
+    /// Subtracts confirmations that no longer count from those of a job.
+    pub(crate) fn count_withdrawn(&mut self, id: JobId, count: u64) {
         let checks = self.jobs.get_or_default(id);
-        checks.confirmed_count = checks.confirmed_count.saturating_add_signed(confirmed);
-        checks.missed_count += missed;
+        checks.confirmed_count = checks.confirmed_count.saturating_sub(count);
+    }
+
+    /// Adds to the number of a job's spot checks that were due, but could not be carried out.
+    pub(crate) fn count_missed(&mut self, id: JobId, count: u64) {
+        self.jobs.get_or_default(id).missed_count += count;
     }
 
     /// Records the final tally of a succeeded job's spot checks, and drops the rest of its verification state.

@@ -3,6 +3,7 @@
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::scheduler::LeaseEnd;
+use crate::tenants::BlobRole;
 use crate::world::{RetiredChange, TaskBlob, World};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{AgentId, BlobRecorded, Digest, DurationMs, EventIndex, JobId, LeaseId};
@@ -134,11 +135,11 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
 }
 
 /// Records a blob that the hub itself has stored for a job.
-pub fn record_from_hub(world: &mut World, job: JobId, e: &BlobRecorded, is_output: bool) {
+pub fn record_from_hub(world: &mut World, job: JobId, e: &BlobRecorded, role: BlobRole) {
     let now = world.now();
     let owner = world.tenants.user_of(world.jobs[job].by.key);
     note_if_added(world, job, e.digest);
-    world.tenants.blobs_mut().record(e, owner, is_output, now);
+    world.tenants.blobs_mut().record(e, owner, role, now);
     move_added_to_disk(world, job);
 }
 

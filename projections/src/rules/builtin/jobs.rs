@@ -3,6 +3,7 @@
 use crate::adapter::{Adapters, Inputs, TaskNeeds};
 use crate::jobs::{Job, JobState};
 use crate::rules::base::blobs;
+use crate::tenants::{BlobRole, Outputs};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{BlobRecorded, JobId};
@@ -34,18 +35,20 @@ pub fn finished(world: &mut World, id: JobId) {
         world.aggregation.accumulators_mut().remove_stage(job.project(), (id, stage));
     }
     world.aggregation.partial_shards_mut().remove_job(id);
-    let keeps_outputs = job.state == JobState::Succeeded;
-    world.tenants.blobs_mut().finish_job(job.project(), id, keeps_outputs, world.at);
+    let outputs = if job.state == JobState::Succeeded { Outputs::Keep } else { Outputs::Release };
+    world.tenants.blobs_mut().finish_job(job.project(), id, outputs, world.at);
 }
 
 /// Records a blob that the hub or an agent has stored for a job. Only a file that the hub has named is an output.
 pub fn blob_recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
-    let Some((agent, lease)) = e.uploader else { return blobs::record_from_hub(world, job, e, e.name.is_some()) };
+    let Some((agent, lease)) = e.uploader else {
+        let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
+        return blobs::record_from_hub(world, job, e, role);
+    };
     blobs::count_upload(world, e, agent, lease);
     let owner = world.tenants.user_of(world.jobs[job].by.key);
     let now = world.now();
-    let is_output = false;
-    world.tenants.blobs_mut().record(e, owner, is_output, now);
+    world.tenants.blobs_mut().record(e, owner, BlobRole::Other, now);
 }
 
 /// Estimates how long one of a job's shards takes, from the speed of an agent that is running one if there is any.

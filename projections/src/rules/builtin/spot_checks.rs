@@ -4,7 +4,7 @@ use super::outsiders::{is_credible, is_outsider};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::trust::sync_lease_limit;
 use crate::scheduler::LeaseEnd;
-use crate::verification::{Candidate, SignedResult, SpotCheck};
+use crate::verification::{Candidate, CheckOutcome, SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
@@ -126,16 +126,14 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         // A witness is an agent whose answer matched.
         let mut witnesses = check.confirmations().map(|witness| witness.agent);
         if witnesses.any(|witness| is_credible(world, witness) && is_outsider(world, witness, agent)) {
-            let is_checked = true;
-            set_checked(world, &check.result, is_checked);
+            let stage = stage_of(world, &check.result);
+            world.aggregation.accumulators_mut().confirm(stage, agent);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
         world.verification.spot_checks_mut().record_witness(&check);
         add_to_reputation(world, &check);
     }
-    let confirmed_count = e.shards.count() as i64;
-    let missed_count = 0;
-    world.verification.tally(e.job, confirmed_count, missed_count);
+    world.verification.count_confirmed(e.job, e.shards.count());
     try_finish_stage(world, e.job);
 }
 
@@ -146,8 +144,7 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     if is_independent {
         world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
     }
-    let is_wrong = false;
-    world.verification.record_outcome(&check.result, is_wrong);
+    world.verification.record_outcome(&check.result, CheckOutcome::Confirmed);
     world.verification.trust_mut().record_confirmation(agent, is_independent);
     sync_lease_limit(world, agent);
 }
@@ -160,10 +157,10 @@ fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
     witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
 }
 
-fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
+/// Returns the job and the number of the stage that a result belongs to.
+fn stage_of(world: &World, result: &SignedResult) -> (JobId, u16) {
     let LeaseId { job, shard, .. } = result.lease;
-    let stage = (job, world.jobs[job].stage_number_of(shard));
-    world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
+    (job, world.jobs[job].stage_number_of(shard))
 }
 
 /// Closes spot checks that ended without a verdict.
@@ -178,9 +175,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
             world.verification.spot_checks_mut().choose(check.candidate());
             continue;
         }
-        let confirmed_count = 0;
-        let missed_count = 1;
-        world.verification.tally(e.job, confirmed_count, missed_count);
+        world.verification.count_missed(e.job, 1);
         // If no other agent can check this agent's results, limiting its leases protects no one.
         if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
@@ -221,17 +216,16 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
         }
         for Candidate { result, .. } in &results {
             if is_outsider(world, witness, result.agent) {
-                let is_checked = false;
-                set_checked(world, result, is_checked);
+                let stage = stage_of(world, result);
+                world.aggregation.accumulators_mut().withdraw_confirmation(stage, result.agent);
             }
         }
         let room = RECHECKS_MAX.saturating_sub(world.verification.spot_checks().chosen().len());
         for candidate in results.iter().take(room) {
             world.verification.spot_checks_mut().choose(*candidate);
         }
-        let withdrawn_count = results.len() as i64;
-        let missed_count = results.len().saturating_sub(room) as u64;
-        world.verification.tally(job, -withdrawn_count, missed_count);
+        world.verification.count_withdrawn(job, results.len() as u64);
+        world.verification.count_missed(job, results.len().saturating_sub(room) as u64);
         if world.jobs[job].is_complete() && is_awaiting_checks(world, job) {
             world.jobs.await_verification(job);
         }

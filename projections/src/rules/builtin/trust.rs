@@ -4,7 +4,7 @@ use super::spot_checks;
 use crate::agents::{Agent, Lost};
 use crate::rules::base::decider::Decider;
 use crate::scheduler::EndedLease;
-use crate::verification::Reputation;
+use crate::verification::{CheckOutcome, Reputation};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::VerificationSetting::{QuarantinedAfter, ReleasedAfter, TrustedAfter};
@@ -38,8 +38,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     if let Some(result) = sampled
         && result.received == e.result
     {
-        let is_wrong = true;
-        world.verification.record_outcome(&result, is_wrong);
+        world.verification.record_outcome(&result, CheckOutcome::Wrong);
     }
     spot_checks::recheck_witnessed(world, e.agent);
 }

@@ -25,11 +25,20 @@ enum Verdict {
     /// Another agent has to compute the shard.
     Open,
     Confirmed,
-    /// A dispute is settled. Agents with another result are removed if it `is_proven`, and quarantined otherwise.
+    /// A dispute is settled.
     Settled {
         correct: Digest,
-        is_proven: bool,
+        evidence: Evidence,
     },
+}
+
+/// How strong the case is against the agents that have lost a dispute.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    /// Their results are proven wrong, so they are removed.
+    Proof,
+    /// Their results are probably wrong, so they are quarantined.
+    Suspicion,
 }
 
 /// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
@@ -47,7 +56,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     }
     let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents.is_anchor(*id));
     if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agreeing_min && has_anchor(voters)) {
-        return Verdict::Settled { correct: *correct, is_proven: true };
+        return Verdict::Settled { correct: *correct, evidence: Evidence::Proof };
     }
     // Keep the check open while an anchor's result awaits support, or an anchor could still be asked.
     let eligibility = Eligibility::of(world, check);
@@ -67,10 +76,8 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
             // that no anchor has, and have its accomplices outvote a rival.
             let providers: BTreeSet<ProviderId> =
                 votes[&correct].iter().filter_map(|id| provider_of(world, *id)).collect();
-            Verdict::Settled {
-                correct,
-                is_proven: !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF,
-            }
+            let is_proven = !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF;
+            Verdict::Settled { correct, evidence: if is_proven { Evidence::Proof } else { Evidence::Suspicion } }
         }
         _ => Verdict::Open,
     }
@@ -86,11 +93,11 @@ pub fn judge_answers(d: &mut Decider<'_>) {
         match verdict(&d.world, &check) {
             Verdict::Open => {}
             Verdict::Confirmed => confirmed.push(check),
-            Verdict::Settled { correct, is_proven } => {
+            Verdict::Settled { correct, evidence } => {
                 // Emit the pending confirmations first, because settling a dispute may remove an agent and recall
                 // results that these checks refer to.
                 confirm(d, core::mem::take(&mut confirmed));
-                settle(d, &check, correct, is_proven);
+                settle(d, &check, correct, evidence);
             }
         }
     }
@@ -98,7 +105,7 @@ pub fn judge_answers(d: &mut Decider<'_>) {
 }
 
 /// Returns the events that received some results, in ascending order and without duplicates.
-fn evidence<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<EventIndex> {
+fn receiving_events<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<EventIndex> {
     results.into_iter().map(|result| result.received).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -114,7 +121,7 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
             job,
             attempt,
             shards,
-            evidence: evidence(alike.iter().flat_map(|check| check.confirmations())),
+            evidence: receiving_events(alike.iter().flat_map(|check| check.confirmations())),
         });
         for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
             trust::promote(d, agent);
@@ -123,9 +130,9 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
 }
 
 /// Ends a dispute in favour of the `correct` result, and closes the check.
-fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
+fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
-    demote_losers(d, check, correct, is_proven);
+    demote_losers(d, check, correct, evidence);
     // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
@@ -142,7 +149,7 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
 }
 
 /// Removes or quarantines the agents whose result for a shard of a built-in kind is not the `correct` one.
-fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_proven: bool) {
+fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
     let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
         check.results().partition(|result| result.digest == correct);
@@ -154,14 +161,14 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_pro
         if d.world.verification.trust().is_removed(agent) {
             continue;
         }
-        if is_proven && is_reproducible {
+        if evidence == Evidence::Proof && is_reproducible {
             let strike = d.world.verification.trust().strikes(d.world.agents[agent].provider) + 1;
             d.emit(AgentProvenWrong {
                 agent,
                 job,
                 shard,
                 result: received,
-                against: evidence(right.iter().copied()),
+                against: receiving_events(right.iter().copied()),
                 strike,
             });
             d.emit(AgentRemoved { agent, reason: TrustReason::ProvenWrong });
@@ -183,9 +190,8 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_pro
 /// agent in it is quarantined.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
-    let is_proven = false;
     if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
-        return settle(d, check, anchor.digest, is_proven);
+        return settle(d, check, anchor.digest, Evidence::Suspicion);
     }
     let world = &*d.world;
     let LeaseId { job, shard, .. } = check.result.lease;
@@ -197,7 +203,7 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
         && check.is_required
         && let Some(majority) = check.results().find(has_majority)
     {
-        return settle(d, check, majority.digest, is_proven);
+        return settle(d, check, majority.digest, Evidence::Suspicion);
     }
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.

@@ -4,6 +4,7 @@ use super::witnesses;
 use crate::adapter::TaskAdapter;
 use crate::jobs::Job;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
+use crate::tenants::Outputs;
 use crate::world::World;
 use alloc::format;
 use forge_event::{Failure, JobId, JobSubmitted, StagePlanned};
@@ -63,6 +64,5 @@ pub fn finished(world: &mut World, id: JobId) {
     if !world.jobs[id].withholds_results() {
         world.jobs.set_contributors(id, world.scheduler.track_records().contributors(id).collect());
     }
-    let keeps_outputs = true;
-    world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
+    world.tenants.blobs_mut().finish_job(project, id, Outputs::Keep, world.at);
 }

@@ -1,6 +1,7 @@
 //! The logs, files and values that tasks upload. A job can have millions, so their records go to disk.
 
 use crate::rules::base::blobs;
+use crate::tenants::BlobRole;
 use crate::world::{RetiredChange, TaskBlob, World};
 use forge_event::{AgentId, BlobRecorded, JobId, LeaseId};
 
@@ -18,8 +19,7 @@ pub fn recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
         return record_product(world, job, e);
     }
     let Some((agent, lease)) = e.uploader else {
-        let is_output = true;
-        return blobs::record_from_hub(world, job, e, is_output);
+        return blobs::record_from_hub(world, job, e, BlobRole::Output);
     };
     if blobs::count_upload(world, e, agent, lease) {
         if world.has_blob_access(agent, lease) {

@@ -3,6 +3,7 @@
 //! Jobs are funded in order. The functions here keep track of whether the first job in each queue can be funded now, so
 //! that deciding a batch never has to search for one.
 
+use crate::jobs::Fundability;
 use crate::rules::base::funding::{CreditWait, may_wait};
 use crate::rules::execution;
 use crate::world::World;
@@ -13,10 +14,7 @@ use forge_event::{JobId, ProjectId};
 /// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
     let Some(job) = world.jobs.first_unfunded(project) else {
-        let can_fund = false;
-        let awaits_midnight = false;
-        world.jobs.set_fundable(project, can_fund, awaits_midnight);
-        return;
+        return world.jobs.set_fundability(project, Fundability::NotNow);
     };
     // A stage that has nothing left to wait for is due too, and fails. Metering decides that for a starved job.
     let is_due = match execution::reservation(world, job) {
@@ -27,8 +25,14 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     if world.jobs[job].is_starved() {
         world.jobs.request_escrow_review(job);
     }
-    let awaits_midnight = !is_due && world.tenants[project].quota.credits_per_day.is_some();
-    world.jobs.set_fundable(project, is_due, awaits_midnight);
+    let fundability = if is_due {
+        Fundability::Now
+    } else if world.tenants[project].quota.credits_per_day.is_some() {
+        Fundability::PerhapsAfterMidnight
+    } else {
+        Fundability::NotNow
+    };
+    world.jobs.set_fundability(project, fundability);
 }
 
 /// Re-evaluates whether a job that is waiting for credits is stopped by its own limit, and so must not hold up others.

@@ -48,6 +48,14 @@ impl Lane {
     }
 }
 
+/// Which shards a pass over the queue may assign.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The pass stops at the first shard that has had no attempt yet.
+    RetriesOnly,
+    Everything,
+}
+
 /// What the queue's next entry gets.
 enum Offer {
     /// Leases of `batch_size` shards each, which start with `shards`.
@@ -63,8 +71,7 @@ enum Offer {
 /// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
 /// new work, but may not take the agents that the work at the head of the line is waiting for.
 pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
-    let assigns_untouched = false;
-    let is_complete = pass(d, assigns_untouched);
+    let is_complete = pass(d, Scope::RetriesOnly);
     let withheld_for_queue = d.withheld.clone();
     let index_before_cut_in = d.world.batch.index;
     cut_in(d);
@@ -72,13 +79,12 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
         // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
         // the queue, and withholds them again when it reaches those shards.
         d.withheld.retain(|id| !withheld_for_queue.contains(id));
-        let assigns_untouched = true;
-        pass(d, assigns_untouched);
+        pass(d, Scope::Everything);
     }
 }
 
 /// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
-fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
+fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
     if !d.world.scheduler.workers().any_ready() {
         return true;
     }
@@ -113,12 +119,12 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
         d.working_on(job);
         let offer = offer(d, lane, job, part);
         let affinity_offer = match offer {
-            Offer::Leases { agent, .. } if assigns_untouched => offer_freed_cpus(d, &mut freed, agent, job),
+            Offer::Leases { agent, .. } if scope == Scope::Everything => offer_freed_cpus(d, &mut freed, agent, job),
             _ => None,
         };
         let (job, offer) = affinity_offer.unwrap_or((job, offer));
         match offer {
-            Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
+            Offer::Leases { .. } if part == Part::Untouched && scope == Scope::RetriesOnly => return false,
             Offer::Leases { agent, shards, batch_size, attempt } => {
                 let last_shape = d.world.scheduler.queue().shapes_of(job).last();
                 d.assignable -= shards.count();
