@@ -193,7 +193,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentReleased(e) => set_level(world, e.agent, e.to, e.reason),
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
         Event::ProviderSuspended(e) => builtin::trust::provider_suspended(world, e),
-        Event::ResultsDoubted(e) => builtin::doubts::doubted(world, e),
+        Event::ResultsDoubted(e) => builtin::suspect_inputs::doubted(world, e),
         Event::ShardSkipped(e) => builtin::recall::skipped(world, e),
         Event::StagesCompared(e) => {
             builtin::recall::stages_compared(world, e);

@@ -85,7 +85,7 @@ fn assign_work(d: &mut Decider<'_>) {
     task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
         scheduling::serve::serve_queue(d, |d| {
-            d.step(Step::SpotChecks, builtin::assign::assign_spot_checks);
+            d.step(Step::SpotChecks, builtin::verifiers::assign_spot_checks);
             d.step(Step::Recalls, recall::requeue_recalled);
             d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
         });

@@ -432,7 +432,7 @@ pub fn confirmed_count(world: &World, id: JobId) -> u64 {
 /// Fails a job unless it has finished, or a wrong result may have caused the failure.
 pub fn fail_unless_misled(d: &mut Decider<'_>, id: JobId, failure: Failure) {
     match d.world.jobs.unfinished(id).map(|job| &job.execution) {
-        Some(Execution::BuiltIn { .. }) => builtin::doubts::fail_unless_misled(d, id, failure),
+        Some(Execution::BuiltIn { .. }) => builtin::suspect_inputs::fail_unless_misled(d, id, failure),
         Some(Execution::Tasks(_)) => fail(d, id, failure),
         None => {}
     }

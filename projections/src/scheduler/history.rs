@@ -1,9 +1,9 @@
 //! What a shard's earlier attempts mean for its next one.
 
-use super::Claims;
 use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
 use crate::tenants::Upload;
+use crate::verification::Claims;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptLimit, AttemptNumber, Digest, DurationMs, RequeueReason, Resources};

@@ -3,7 +3,7 @@
 //! Two builds of an encoder give different bytes for the same input, so their results could neither be compared nor be
 //! joined. A job of such a kind adopts the builds of the first agent that gets one of its shards.
 
-use super::outsiders::available;
+use super::independence::available;
 use crate::demand::Demand;
 use crate::jobs::Job;
 use crate::rules::base::candidates::Objection;

@@ -3,7 +3,7 @@
 //! A shard consists of cells, such as the samples of a simulation, and its agent may report the result of the cells
 //! that it has done so far. If the attempt is lost, that result is folded and the next attempt starts after it.
 
-use super::outsiders::needs_confirmation;
+use super::independence::needs_confirmation;
 use super::results::fold;
 use crate::adapter::Adapters;
 use crate::rejection::{Admitted, Rejection, ensure};

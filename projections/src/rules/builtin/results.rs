@@ -1,6 +1,6 @@
 //! The results of a built-in kind: accepted, signed by their agent, and only then folded into an accumulator.
 
-use super::{billing, outsiders, recall, sampling, spot_checks};
+use super::{billing, independence, recall, sampling, spot_checks};
 use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, SIGNATURE_WAIT, UnsignedResult};
 use crate::jobs::Progress;
@@ -99,7 +99,7 @@ pub fn signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], ada
 fn is_unconfirmable(world: &World, result: &SignedResult) -> bool {
     let LeaseId { job, shard, .. } = result.lease;
     world.aggregation.partial_shards().cells_done(job, shard) > 0
-        && outsiders::needs_confirmation(world, (job, shard), result.agent)
+        && independence::needs_confirmation(world, (job, shard), result.agent)
 }
 
 /// Folds an agent's signed results, each of which comes with its bytes, and finishes the stages that they complete.

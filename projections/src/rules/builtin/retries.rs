@@ -1,6 +1,6 @@
 //! Retrying the shards of a built-in kind. The result needs every shard, so giving up on one fails the job.
 
-use super::{checkpoints, doubts, outsiders};
+use super::{checkpoints, independence, suspect_inputs};
 use crate::demand::Demand;
 use crate::rules::base::candidates::{candidates, crash_testers};
 use crate::rules::base::decider::Decider;
@@ -57,7 +57,7 @@ fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>,
         // An earlier stage is in doubt, so these shards may come from a wrong plan. Skip them for now.
         d.emit(ShardSkipped { job, shards });
     } else {
-        doubts::fail_unless_misled(d, job, failure);
+        suspect_inputs::fail_unless_misled(d, job, failure);
     }
 }
 
@@ -72,7 +72,7 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     for shard in e.shards.iter() {
         let Some(work) = world.scheduler.work(e.job) else { break };
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
-        let bytes_max = outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| {
+        let bytes_max = independence::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| {
             *exhausted_resource(&mut capacity)
         });
         let bytes = exhausted_resource(&mut resources);

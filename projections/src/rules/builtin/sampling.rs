@@ -1,6 +1,6 @@
 //! Choosing which signed results are checked.
 
-use super::outsiders::needs_confirmation;
+use super::independence::needs_confirmation;
 use crate::adapter::{Adapters, Estimate, Reliance};
 use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};

@@ -1,6 +1,6 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
-use super::outsiders::{is_credible, is_outsider};
+use super::independence::{is_credible, is_outsider};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::trust::sync_lease_limit;
 use crate::scheduler::LeaseEnd;

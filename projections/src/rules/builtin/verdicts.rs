@@ -3,9 +3,9 @@
 //! Peers can only raise a doubt. Proving a result wrong takes an anchor and a second agent or, in a cluster without
 //! anchors, three providers.
 
-use super::assign::Eligibility;
-use super::outsiders::{is_credible, is_outsider, provider_of};
+use super::independence::{is_credible, is_outsider, provider_of};
 use super::trust;
+use super::verifiers::Eligibility;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::fail;
 use crate::verification::{SignedResult, SpotCheck};

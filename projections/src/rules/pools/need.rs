@@ -8,11 +8,11 @@ use crate::agents::{Pool, PoolState, Sample};
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::rules::base::jobs::startable_shards;
-use crate::rules::builtin::assign::Eligibility;
-use crate::rules::builtin::outsiders::demand_of_check;
+use crate::rules::builtin::independence::demand_of_check;
+use crate::rules::builtin::verifiers::Eligibility;
 use crate::rules::execution;
 use crate::rules::lifecycle::scheduling::assign::startable_count;
-use crate::rules::tasks::witnesses;
+use crate::rules::tasks::verifiers;
 use crate::scheduler::{JobWork, Part, Position, Room};
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -193,7 +193,7 @@ impl Count<'_> {
         let work = world.scheduler.work(id).expect("a queued job is unfinished");
         for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
             self.items_left -= 1;
-            if !witnesses::welcomes(world, id, first, pool.provider) {
+            if !verifiers::welcomes(world, id, first, pool.provider) {
                 continue;
             }
             let demand = work.demand(job, first);

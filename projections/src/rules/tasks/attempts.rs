@@ -2,7 +2,7 @@
 //!
 //! Unlike a shard of a built-in kind, a task fails alone, and its job carries on.
 
-use super::{in_place, rows, vanishing, witnesses};
+use super::{in_place, rows, vanishing, verifiers};
 use crate::jobs::{Job, Progress};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::{advance, fail};
@@ -43,7 +43,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
         return true;
     }
     // If the task has a result already, that result is judged once nobody else can be asked.
-    if !witnesses::camps(world, e.job, task).is_empty() {
+    if !verifiers::camps(world, e.job, task).is_empty() {
         return false;
     }
     if e.reason == RequeueReason::Revoked {

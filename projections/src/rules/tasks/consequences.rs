@@ -3,12 +3,12 @@
 //! A failure is evidence about one job, because the machine may only lack its library. A wrong success is evidence
 //! about the project.
 
-use super::witnesses::cpu_class;
-use super::{recall, verdicts, witnesses};
+use super::verifiers::cpu_class;
+use super::{recall, verdicts, verifiers};
 use crate::jobs::{Dispute, DisputedResult, ExcludedAgent};
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::decider::Decider;
-use crate::scheduler::{Claim, Claimed, LastCheck};
+use crate::verification::{Claim, Claimed, LastCheck};
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
@@ -51,7 +51,7 @@ fn peers(world: &World, job: JobId, agent: AgentId) -> impl Iterator<Item = Agen
 fn is_dispensable(world: &World, id: JobId, agent: AgentId) -> bool {
     let job = &world.jobs[id];
     let mut peers = peers(world, id, agent);
-    if job.task_verification().is_some() { witnesses::are_enough(world, job, peers) } else { peers.next().is_some() }
+    if job.task_verification().is_some() { verifiers::are_enough(world, job, peers) } else { peers.next().is_some() }
 }
 
 fn is_due_to_be_set_aside(world: &World, job: JobId, agent: AgentId) -> bool {
@@ -128,7 +128,7 @@ pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
 
 /// Records what the comparison of a verified task has found, and deals with the machines that it has outvoted.
 pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: bool) {
-    let votes: Vec<Claim> = witnesses::camps(world, e.job, e.task).into_iter().flatten().cloned().collect();
+    let votes: Vec<Claim> = verifiers::camps(world, e.job, e.task).into_iter().flatten().cloned().collect();
     let successes = votes.iter().filter(|vote| vote.is_success());
     if BTreeSet::from_iter(successes.map(|vote| cpu_class(world, vote.agent()))).len() > 1 {
         world.jobs.update_verification(e.job, |verification| verification.has_mixed_classes = true);
@@ -196,7 +196,7 @@ fn describe(world: &World, e: &TaskSettled, vote: &Claim) -> Option<DisputedResu
         attempt: vote.ended.lease.attempt,
         product,
         is_outvoted,
-        is_blameless: is_outvoted && !witnesses::are_enough(world, &world.jobs[e.job], alike),
+        is_blameless: is_outvoted && !verifiers::are_enough(world, &world.jobs[e.job], alike),
     })
 }
 

@@ -1,13 +1,14 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
 
-use super::claims;
+use super::outcomes;
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::AttemptCheckpoint;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::history::amend_history;
 use crate::rules::base::leases::withdrawal;
-use crate::scheduler::{Claimed, Grant, Interrupted, LeaseEnd, SavedState};
+use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
+use crate::verification::Claimed;
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -54,7 +55,7 @@ pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, repor
         );
         let is_claim = reason.ending().blame == Blame::Agent || reason == Crashed;
         if is_claim && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
-            claims::add_setback(world, record.clone(), Claimed::NoResult, DurationMs(0));
+            outcomes::add_setback(world, record.clone(), Claimed::NoResult, DurationMs(0));
         }
         if reason == Revoked {
             note_if_outlasting(world, agent, lease);

@@ -1,6 +1,6 @@
 //! What submitting, admitting and finishing mean for a job of tasks.
 
-use super::witnesses;
+use super::verifiers;
 use crate::adapter::TaskAdapter;
 use crate::jobs::Job;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
@@ -44,7 +44,7 @@ pub fn check_plan(job: &Job, e: &StagePlanned) -> Admitted {
 /// Prepares a job whose tasks have just been queued.
 pub fn admitted(world: &mut World, id: JobId) {
     if world.jobs[id].task_verification().is_some() {
-        witnesses::choose_independence(world, id);
+        verifiers::choose_independence(world, id);
     }
     // All of the job's tasks may have been reused, in which case the job is already complete.
     world.jobs.conclude(id, world.batch.index);

@@ -1,6 +1,6 @@
 //! Why a task may not go to an agent that meets its demand.
 
-use super::{in_place, witnesses};
+use super::{in_place, verifiers};
 use crate::demand::Demand;
 use crate::rules::base::candidates::Objection;
 use crate::world::World;
@@ -16,6 +16,6 @@ pub fn objections(
     wake_at: impl Fn(Timestamp) + Copy,
 ) -> impl Fn(AgentId) -> Option<Objection> {
     // Preparing this function takes a search of the agents, so do that only if it is needed.
-    let as_verifier = LazyCell::new(move || witnesses::objections(world, task, demand));
+    let as_verifier = LazyCell::new(move || verifiers::objections(world, task, demand));
     move |agent| in_place::objection(world, task, agent, wake_at).or_else(|| (*as_verifier)(agent))
 }

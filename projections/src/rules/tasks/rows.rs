@@ -1,6 +1,6 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
-use super::{claims, consequences, interruptions, reviews, witnesses};
+use super::{consequences, interruptions, outcomes, reviews, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::{AttemptCheckpoint, AttemptStart, Check, Progress};
@@ -10,8 +10,9 @@ use crate::rules::base::history::amend_history;
 use crate::rules::base::jobs::{advance, fail};
 use crate::rules::base::payments::release_escrow;
 use crate::rules::base::retries::LAST_ATTEMPT;
-use crate::scheduler::{Claimed, Claims, LeaseEnd, Rerun, SavedState, ShardState};
+use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
+use crate::verification::{Claimed, Claims};
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -113,7 +114,7 @@ impl Finished {
         let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::TaskFailed };
         let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
         let ended = ended_attempt(world, agent, lease, start, part, reason);
-        claims::add_result(world, ended, part, adapters);
+        outcomes::add_result(world, ended, part, adapters);
         let has_row = world.scheduler.work(lease.job).is_some_and(|work| work.done().contains(lease.shard));
         if has_row && self.checkpoints.contains_key(&lease.shard) {
             // The task's final attempt has saved a checkpoint, so the previous one is no longer needed.
@@ -177,7 +178,7 @@ impl Finished {
         let job = &world.jobs[lease.job];
         let mut agents = candidates_for(world, demand);
         let has_agents = match job.task_verification() {
-            Some(_) => witnesses::are_enough(world, job, agents),
+            Some(_) => verifiers::are_enough(world, job, agents),
             None => agents.next().is_some(),
         };
         if has_pool || has_agents { Some(raised) } else { None }
@@ -195,7 +196,7 @@ impl Finished {
             return;
         }
         amend_history(world, job, task, |history| history.raised = Some(raised));
-        claims::change(world, job, task, Claims::excuse_lack_of_memory);
+        outcomes::change(world, job, task, Claims::excuse_lack_of_memory);
     }
 
     /// Records the ended attempt of each task that `outcome` covers, starting with that of `first_lease`, and marks the
@@ -224,7 +225,7 @@ impl Finished {
             let lease = LeaseId { shard, ..first_lease };
             let ended = ended_attempt(world, agent, lease, start, outcome, reason);
             let ended = interruptions::keep(world, ended);
-            claims::add_setback(world, ended, claimed, ran);
+            outcomes::add_setback(world, ended, claimed, ran);
             if let Some(digest) = outcome.checkpoint {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, agent, (id, shard), saved, outcome.usage());

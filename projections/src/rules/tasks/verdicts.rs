@@ -1,13 +1,14 @@
 //! Deciding which of a task's results stands.
 
-use super::{consequences, interruptions, rows, witnesses};
+use super::{consequences, interruptions, rows, verifiers};
 use crate::adapter::Adapters;
 use crate::jobs::{Check, Progress};
 use crate::rules::base::candidates::candidates;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::{advance, fail};
 use crate::rules::base::retries::LAST_ATTEMPT;
-use crate::scheduler::{Claim, ShardState};
+use crate::scheduler::ShardState;
+use crate::verification::Claim;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Abandonment, AgentId, Failure, JobId, RequeueReason, Runs, ShardIndex, ShardRequeued, TaskSettled};
@@ -28,7 +29,7 @@ fn agents_of(votes: &[&Claim]) -> Vec<AgentId> {
 /// Returns the verdict on a task, or `None` if it has to run again.
 pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSettled> {
     let job = &world.jobs[id];
-    let camps = witnesses::camps(world, id, task);
+    let camps = verifiers::camps(world, id, task);
     let leading = camps.first()?;
     let undecided = TaskSettled { job: id, task, agreeing: Vec::new(), is_confirmed: false, outvoted: Vec::new() };
     let successes_outside = |camp: &[&Claim]| {
@@ -36,7 +37,7 @@ pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSe
         Vec::from_iter(successes.map(|vote| vote.agent()))
     };
 
-    if let Some(winners) = camps.iter().find(|camp| witnesses::are_enough(world, job, agents_of(camp).into_iter())) {
+    if let Some(winners) = camps.iter().find(|camp| verifiers::are_enough(world, job, agents_of(camp).into_iter())) {
         let outvoted = successes_outside(winners);
         // Machines that run out of time may only be slower.
         let have_timed_out = winners.iter().all(|vote| vote.is_failure() && Some(vote.ran) >= job.time_limit(task));
@@ -45,7 +46,7 @@ pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSe
         }
         return Some(TaskSettled { agreeing: agents_of(winners), is_confirmed: true, outvoted, ..undecided });
     }
-    let needs_confirmation = leading.iter().any(|vote| witnesses::must_be_confirmed(world, job, vote.agent()));
+    let needs_confirmation = leading.iter().any(|vote| verifiers::must_be_confirmed(world, job, vote.agent()));
     if can_ask_again(world, (id, task), &camps, needs_confirmation) {
         return None;
     }
@@ -66,7 +67,7 @@ fn would_lose_most_machines(world: &World, (id, task): (JobId, ShardIndex), outv
     let earlier = job.task_verification().into_iter().flat_map(|verification| &verification.outvoted);
     let lost = Vec::from_iter(earlier.chain(outvoted).copied());
     let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
-    remaining.take(lost.len()).count() < lost.len() && witnesses::are_enough(world, job, lost.into_iter())
+    remaining.take(lost.len()).count() < lost.len() && verifiers::are_enough(world, job, lost.into_iter())
 }
 
 /// Returns whether a task can get another vote, or has to wait for a machine that could give one.
@@ -86,16 +87,16 @@ fn can_ask_again(
     if is_exhausted {
         return false;
     }
-    if witnesses::of(world, id, task).next().is_some() {
+    if verifiers::of(world, id, task).next().is_some() {
         return true;
     }
     let demand = job.demand(task);
     let has_pool =
-        world.pools_for(&demand).any(|pool| pool.is_live() && witnesses::welcomes(world, id, task, pool.provider));
+        world.pools_for(&demand).any(|pool| pool.is_live() && verifiers::welcomes(world, id, task, pool.provider));
     let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return false };
     let has_checked_nothing = counts.confirmed + counts.empty + counts.disputed == 0;
     let was_refused =
-        !history.setbacks.crashed.is_empty() || history.claims.iter().any(|claim| witnesses::has_given_up(job, claim));
+        !history.setbacks.crashed.is_empty() || history.claims.iter().any(|claim| verifiers::has_given_up(job, claim));
     camps.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
 }
 
@@ -162,7 +163,7 @@ fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
         let attempt = last.ended.lease.attempt;
         d.emit(ShardRequeued { job, shards: Runs::one(task), reason, attempt });
     } else {
-        for until in witnesses::of(&d.world, job, task).map_while(|(_, until)| until) {
+        for until in verifiers::of(&d.world, job, task).map_while(|(_, until)| until) {
             d.wake_at(until);
         }
     }
@@ -191,7 +192,7 @@ pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     if !is_held(world, e.job, e.task) {
         advance(world, e.job, Progress::Settled { were_started: true }, 1);
     }
-    let is_disputed = witnesses::camps(world, e.job, e.task).len() > 1;
+    let is_disputed = verifiers::camps(world, e.job, e.task).len() > 1;
     // Rows are recalled first, because this task's row may complete the job.
     if world.jobs[e.job].task_verification().is_some() {
         consequences::of_comparison(world, e, is_disputed);

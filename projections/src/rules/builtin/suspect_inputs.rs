@@ -4,7 +4,7 @@
 //! fails, the unconfirmed results that the failed work has read are checked. A wrong one is then recalled as usual, at
 //! no charge to the client. If all of them hold, the work fails again, and so does the job.
 
-use super::outsiders::has_outsider;
+use super::independence::has_outsider;
 use super::spot_checks;
 use super::spot_checks::RECHECKS_MAX;
 use crate::jobs::JobState;

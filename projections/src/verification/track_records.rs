@@ -180,11 +180,11 @@ impl TrackRecords {
         jobs.truncate(JOBS_PER_AGENT_MAX);
     }
 
-    pub(super) fn forget_agent(&mut self, agent: AgentId) {
+    pub(crate) fn forget_agent(&mut self, agent: AgentId) {
         self.set_aside_by.remove(&agent);
     }
 
-    pub(super) fn forget_job(&mut self, job: JobId) {
+    pub(crate) fn forget_job(&mut self, job: JobId) {
         self.records.take_of(job);
         self.norms.remove(&job);
         self.watched.take_of(job);

@@ -61,7 +61,7 @@ impl Claim {
 pub struct Claims(Vec<Claim>);
 
 impl Claims {
-    pub(super) const NONE: Claims = Claims(Vec::new());
+    pub(crate) const NONE: Claims = Claims(Vec::new());
 
     /// Returns the claims that are not excused.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Claim> {

@@ -3,7 +3,7 @@
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
 //! most of its checks.
 
-use super::outsiders::{available, demand_of_check, is_outsider, provider_of};
+use super::independence::{available, demand_of_check, is_outsider, provider_of};
 use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;

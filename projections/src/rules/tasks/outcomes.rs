@@ -1,11 +1,12 @@
 //! Recording claims, and choosing those that need a second opinion.
 
-use super::{interruptions, rows, verdicts, witnesses};
+use super::{interruptions, rows, verdicts, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::{Check, EndedAttempt};
 use crate::random::{Random, split_mix};
 use crate::rules::base::history::amend_history;
-use crate::scheduler::{Claimed, Claims, LastCheck, Rerun};
+use crate::scheduler::Rerun;
+use crate::verification::{Claimed, Claims, LastCheck};
 use crate::world::World;
 use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, DurationMs, JobId, LeaseId, RequeueReason, ShardIndex};
@@ -104,7 +105,7 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
     let job = &world.jobs[id];
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
     let is_due = is_unproven
-        || witnesses::must_be_confirmed(world, job, agent)
+        || verifiers::must_be_confirmed(world, job, agent)
         || world.scheduler.history(id, task).claims.iter().any(|claim| claim.claimed != Claimed::NoResult)
         || random.below(100) < world.verification.checks_percent(job.submitted.verify);
     if is_due { Need::SecondOpinion } else { Need::Nothing }
@@ -117,7 +118,7 @@ fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId)
     let claims = &world.scheduler.history(id, task).claims;
     let is_only_task = job.shard_count == 1 && !job.accepts_tasks();
     let has_failed_elsewhere = claims.iter().any(|claim| claim.is_failure() && claim.agent() != agent);
-    if is_only_task || has_failed_elsewhere || witnesses::of(world, id, task).all(|(other, _)| other == agent) {
+    if is_only_task || has_failed_elsewhere || verifiers::of(world, id, task).all(|(other, _)| other == agent) {
         return Need::Nothing;
     }
     let stands_out = world.scheduler.track_records().stands_out(id, agent, 0);

@@ -3,7 +3,7 @@
 use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
 use crate::rules::base::candidates::{Objection, availability, candidates, crash_testers};
-use crate::scheduler::{Claim, Claimed};
+use crate::verification::{Claim, Claimed};
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
