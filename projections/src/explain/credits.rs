@@ -14,7 +14,7 @@ impl Explainer<'_> {
         let first_unfunded = self.jobs.first_unfunded(job.project());
         match reservation(self, id) {
             Err(failure) => {
-                let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
+                let verb = if job.funding.is_some() { "continue" } else { "be admitted" };
                 let headline = match job.running_count() {
                     0 => format!("The job cannot {verb} yet: {}", message::of_job(id, &failure)),
                     count => format!("The job cannot run more than {count} at once: {}", message::of_job(id, &failure)),
@@ -47,7 +47,7 @@ impl Explainer<'_> {
 
     /// Suggests the `max_credits` that a job needs in order to start one more task.
     fn higher_limit(&self, id: JobId, job: &Job) -> Option<Remedy> {
-        let needed = Escrow::of(self, id)?.hold_for_one();
+        let needed = Escrow::of(self, id)?.total_with_one_more();
         if needed > job.submitted.limits.max_credits()? { Some(Remedy::RaiseMaxCredits(id, needed)) } else { None }
     }
 

@@ -18,14 +18,14 @@ impl Explainer<'_> {
     /// Returns what a job has been charged and may cost in all, or `None` if that is not known yet.
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
         if job.has_tasks() && job.ended.is_none() {
-            let planned = job.hold?.amount;
+            let planned = job.funding?.amount;
             let max = job.submitted.limits.max_credits();
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
         }
-        let planned = match job.hold {
+        let planned = match job.funding {
             _ if job.ended.is_some() => Credits(job.charged),
-            Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
-            hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
+            Some(funding) if !self.jobs.is_unfunded(id) => funding.amount,
+            funding => Credits(funding.map_or(0, |funding| funding.amount.0) + stage_price(self, id)?.0),
         };
         // Never report less than has been charged. What the job paid for discarded stages may exceed the price of the
         // stages that have replaced them so far.

@@ -27,7 +27,7 @@ impl Explainer<'_> {
 
     /// Returns the outage that a job may be waiting for, unless the job would be waiting anyway.
     pub(super) fn outage_of(&self, id: JobId, job: &Job) -> Option<Outage> {
-        let is_idle = job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count;
+        let is_idle = job.accepts_tasks() && job.funding.is_some() && job.folded_count == job.shard_count;
         let is_blocked = job.paused.is_some() || job.is_awaiting_dependencies() || self.jobs.is_unfunded(id);
         if job.ended.is_some() || is_idle || is_blocked {
             return None;

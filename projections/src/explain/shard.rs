@@ -38,7 +38,7 @@ impl Explainer<'_> {
             let why = self.why_job(id.job, job, sees_agents);
             return (job.state.name(), why);
         };
-        if matches!(work.state(id.shard), ShardState::Held(_)) {
+        if matches!(work.state(id.shard), ShardState::Pending(_)) {
             let headline = "The task has failed provisionally, and runs again if its agent turns out to be at fault";
             return ("queued", Why::new(Reason::AvoidingAgents, None, headline));
         }

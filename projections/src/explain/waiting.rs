@@ -188,7 +188,7 @@ impl Explainer<'_> {
             Objection::AvoidedUntil(at) => {
                 format!("Waiting up to {} for an agent that has not already failed this {unit}", time_left(self.at, at))
             }
-            Objection::NoWitness => {
+            Objection::CrashWouldNotCount => {
                 format!("The {unit} was running when an agent crashed, and waits for an anchor or another provider")
             }
             Objection::Stalling => format!("Waiting for an agent on which this {unit} has not already stalled"),

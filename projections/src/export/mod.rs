@@ -40,7 +40,7 @@ pub fn render(
         index: place.index,
         idempotency: by.and_then(|by| by.idempotency),
         entries: entries.collect(),
-        hold: job.and_then(|job| job.hold).map(|hold| hold.transfer),
+        hold: job.and_then(|job| job.funding).map(|funding| funding.transfer),
         shard_count: job.map_or(0, |job| job.shard_count),
         ..Context::default()
     };

@@ -2,8 +2,8 @@
 
 use super::dependencies::Unmet;
 use super::{
-    Execution, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, QuotaWait, RowOutcome, RunningEffect, Stage, TaskRow,
-    TaskTimes,
+    Execution, Funding, Job, JobResult, JobState, Jobs, ProjectLoad, QuotaWait, RowOutcome, RunningEffect, Stage,
+    TaskRow, TaskTimes,
 };
 use crate::adapter::Adapter;
 use crate::cluster::Now;
@@ -21,7 +21,7 @@ impl ProjectLoad {
         if job.ended.is_some() {
             return ProjectLoad::default();
         }
-        let awaits_admission = job.hold.is_none() && job.awaited.is_empty();
+        let awaits_admission = job.funding.is_none() && job.awaited.is_empty();
         ProjectLoad {
             unfinished_count: 1,
             unplanned_count: (awaits_admission && job.stages.is_empty()).into(),
@@ -238,7 +238,7 @@ impl Jobs {
     /// Adds a job to its project's funding queue, or removes it. Either way, the job is no longer capped.
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
         let job = &self[id];
-        let is_new = job.hold.is_none();
+        let is_new = job.funding.is_none();
         self.unfunded.set_member((job.project(), (is_new, id)), is_unfunded);
         self.capped.remove(&id);
     }
@@ -259,17 +259,17 @@ impl Jobs {
     pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
         self.set_unfunded(id, false);
         self.update(id, |job| {
-            let empty_hold = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
-            job.hold.get_or_insert(empty_hold).amount.0 += price.0;
+            let empty_hold = Funding { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
+            job.funding.get_or_insert(empty_hold).amount.0 += price.0;
             let (_, stage) = job.current_stage();
             job.accumulator_bytes += stage.accumulator_bytes;
         });
     }
 
     /// Records that the escrow of an admitted job with tasks has grown or shrunk by `amount` micro-credits.
-    pub(crate) fn adjust_hold(&mut self, id: JobId, amount: i128) {
-        let hold = self.job_mut(id).hold.as_mut().expect("the job is admitted");
-        hold.amount.0 = hold.amount.0.saturating_add_signed(amount);
+    pub(crate) fn adjust_funding(&mut self, id: JobId, amount: i128) {
+        let funding = self.job_mut(id).funding.as_mut().expect("the job is admitted");
+        funding.amount.0 = funding.amount.0.saturating_add_signed(amount);
     }
 
     pub(crate) fn pin(&mut self, id: JobId, builds: Arc<[alloc::string::String]>) {
@@ -299,7 +299,7 @@ impl Jobs {
     pub(crate) fn admit(&mut self, id: JobId, now: Now) {
         let job = self.job_mut(id);
         job.state = JobState::Queued;
-        job.hold.as_mut().expect("credit.reserved precedes job.admitted").admitted = now.index;
+        job.funding.as_mut().expect("credit.reserved precedes job.admitted").admitted = now.index;
         job.admitted_at = Some(now.at);
     }
 
@@ -392,8 +392,8 @@ impl Jobs {
                 stage.last = false;
                 job.accumulator_bytes -= core::mem::take(&mut stage.accumulator_bytes);
             }
-            if let (Some(hold), Some(held)) = (&mut job.hold, held) {
-                hold.amount = held;
+            if let (Some(funding), Some(held)) = (&mut job.funding, held) {
+                funding.amount = held;
             }
         });
     }

@@ -19,7 +19,7 @@ pub use forge_contract::states::JobState;
 
 /// The credits reserved for a job.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-pub struct Hold {
+pub struct Funding {
     /// The first `credit.reserved` event.
     pub transfer: TransferId,
     /// The price of the funded stages that have not been discarded. For a job with tasks, its charges plus its escrow.
@@ -121,7 +121,9 @@ pub struct Job {
     pub running: Option<RunningEffect>,
     /// The version of the price table at submission, which applies to all stages.
     pub prices: u32,
-    pub hold: Option<Hold>,
+    /// Set once the job has been admitted.
+    #[serde(rename = "hold")]
+    pub funding: Option<Funding>,
 
     /// Shards planned so far, over all stages.
     pub shard_count: u64,
@@ -273,7 +275,7 @@ impl Job {
         self.require_unfinished("add tasks")?;
         let reason = match self {
             _ if !self.accepts_tasks() => "the job was not submitted as open, or has been closed",
-            Job { hold: None, .. } => "the job has not started yet",
+            Job { funding: None, .. } => "the job has not started yet",
             _ => return Ok(()),
         };
         Err(Rejection::invalid_transition("add tasks", reason))
@@ -297,7 +299,7 @@ impl Job {
 
     /// Returns whether the results of all shards planned so far have been folded, and no tasks can be added.
     pub fn is_complete(&self) -> bool {
-        !self.accepts_tasks() && self.hold.is_some() && self.folded_count == self.shard_count
+        !self.accepts_tasks() && self.funding.is_some() && self.folded_count == self.shard_count
     }
 
     /// Returns whether an effect's outcome counts only after its `effect.started`, which fences off earlier tries.

@@ -61,7 +61,7 @@ impl Job {
         // A verdict takes an agent's results out of a running built-in job, but not out of every job of tasks.
         let since = match &self.result {
             Some(result) if !self.has_tasks() => result.reduced,
-            _ => self.hold.map(|hold| hold.admitted).unwrap_or_default(),
+            _ => self.funding.map(|funding| funding.admitted).unwrap_or_default(),
         };
         let of_shards = self.result.iter().flat_map(|result| result.unchecked_agents.iter());
         let of_tasks = self.tasks().into_iter().flat_map(|tasks| &tasks.contributors);

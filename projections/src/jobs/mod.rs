@@ -23,7 +23,7 @@ pub(crate) use bound_stage::BoundStage;
 pub use dependencies::Dependencies;
 pub use excluded::ExcludedAgent;
 pub use execution::{Execution, TaskCounts, Tasks};
-pub use job::{Ending, Hold, Job, JobResult, JobState, QuotaWait, RunningEffect};
+pub use job::{Ending, Funding, Job, JobResult, JobState, QuotaWait, RunningEffect};
 pub use lineage::{Contributions, Lineage};
 pub(crate) use progress::Progress;
 pub use reused::Reused;
@@ -232,7 +232,7 @@ impl Jobs {
     /// Returns whether a job's current stage is waiting for credits or accumulator memory.
     pub fn is_unfunded(&self, id: JobId) -> bool {
         self.capped.contains(&id)
-            || self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.hold.is_none(), id))))
+            || self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.funding.is_none(), id))))
     }
 
     /// Returns the job that a project funds next. The order is FIFO, so that small jobs cannot starve a large one.

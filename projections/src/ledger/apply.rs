@@ -205,9 +205,9 @@ impl Ledger {
         // Remember the cost up to the previous stage, in case the stages after that one are discarded.
         let (current, _) = job.current_stage();
         let previous = job.valid_stages().map(|(number, _)| number).take_while(|number| *number < current).last();
-        if let (Some(hold), Some(previous)) = (job.hold, previous) {
+        if let (Some(funding), Some(previous)) = (job.funding, previous) {
             let charged = Credits(job.charged.saturating_sub(self.prepaid(id).unwrap_or_default().0));
-            self.costs_so_far.insert((id, previous), CostSoFar { charged, price: hold.amount });
+            self.costs_so_far.insert((id, previous), CostSoFar { charged, price: funding.amount });
         }
         if let Some(prepaid) = self.prepaid.get_mut(&id) {
             prepaid.0 -= price.0 - reserved.0;

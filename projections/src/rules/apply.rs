@@ -57,7 +57,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::UserRemoved(_) => super::users::apply(world, by, event),
         Event::BlobRecorded(e) => blobs::recorded(world, by, e),
         Event::ProjectRetentionSet(_) => world.tenants.apply(event, now.index),
-        Event::BlobsClaimed(e) => world.tenants.blobs_mut().claim(e.project, &e.digests, now.at),
+        Event::BlobsClaimed(e) => world.tenants.blobs_mut().pin(e.project, &e.digests, now.at),
         Event::BlobDeleted(e) => world.tenants.blobs_mut().delete_upload(e.project, e.digest),
         Event::JobDeleted(e) => super::deletion::job_deleted(world, e),
         Event::ProjectConsentSet(e) => super::consent::set(world, e),
@@ -104,7 +104,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.mark_reachable(e.node);
         }
         Event::AgentClaimed(e) => {
-            world.scheduler.workers_mut().claim(e.agent, e.user, &world.agents[e.agent].capabilities)
+            world.scheduler.workers_mut().set_owner(e.agent, e.user, &world.agents[e.agent].capabilities)
         }
         Event::AgentDrained(e) => {
             let key = by.and_then(|by| world.tenants.key(by.key?));

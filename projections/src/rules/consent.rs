@@ -35,7 +35,7 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     }
 }
 
-/// Checks that a user claims an agent which names them as its owner.
+/// Checks that a user takes ownership of an agent which names them as its owner.
 pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &AgentClaimed) -> Admitted {
     require_self(world, by, Some(e.user))?;
     let named = world.agents.get(e.agent).and_then(|agent| agent.capabilities.commands.named_owner());

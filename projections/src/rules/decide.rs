@@ -58,7 +58,7 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::TaskRetries, tasks::rows::requeue_reruns);
     d.step(Step::Readmission, tasks::consequences::readmit_due);
     d.step(Step::TaskRetries, tasks::verdicts::settle);
-    d.step(Step::TaskRetries, tasks::consequences::set_aside_outliers);
+    d.step(Step::TaskRetries, tasks::consequences::exclude_outliers);
     d.step(Step::TaskCancellation, task_leases::cancel_requested);
     d.step(Step::TaskFailures, tasks::rows::end_jobs);
     d.step(Step::LeaseCleanup, scheduling::revoke::leases_of_finished_jobs);

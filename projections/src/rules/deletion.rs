@@ -42,7 +42,7 @@ impl World {
         if blob.is_uploaded {
             return retention_end;
         }
-        // An implicit upload is kept only briefly, for a job to claim it.
+        // An implicit upload is kept only briefly, for a job to refer to it.
         let unclaimed_end = blob.used_at.after(UNCLAIMED_TIME_MAX);
         Some(retention_end.map_or(unclaimed_end, |end| end.min(unclaimed_end)))
     }

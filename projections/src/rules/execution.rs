@@ -289,7 +289,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 /// Has the results checked again that only a discredited agent has confirmed. Only built-in kinds need this, because
 /// [`recall_results`] also recalls the rows that the agent has confirmed.
 pub fn recall_confirmations(world: &mut World, agent: AgentId) {
-    builtin::spot_checks::recheck_witnessed(world, agent);
+    builtin::spot_checks::recheck_confirmed_by(world, agent);
 }
 
 // Attempts that end without a result.

@@ -119,8 +119,8 @@ pub(super) fn upgraded(world: &mut World, adapters: &dyn Adapters) {
     }
 }
 
-/// Starts afresh whatever format 2 had not settled about a job's tasks, because it has recorded no claims: held
-/// failures and unverified rows run again, and the machines that were set aside get another chance.
+/// Starts afresh whatever format 2 had not settled about a job's tasks, because it has recorded no reports: pending
+/// failures and unverified rows run again, and the agents that were excluded get another chance.
 fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     let excluded = world.jobs[id].stages[0].demand.excluded.clone();
     for agent in excluded {
@@ -130,7 +130,7 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     let accepted = world.batch.index;
     world.scheduler.update(id, job, |work| {
         for task in work.recorded(Run { first: 0, last: ShardIndex::MAX }) {
-            if let ShardState::Held(agent) = *work.state(task) {
+            if let ShardState::Pending(agent) = *work.state(task) {
                 let attempt = work.history(task).last_attempt + 1;
                 work.rerun(job, task, Rerun { agent, attempt, reason: RequeueReason::Probed, accepted });
             }

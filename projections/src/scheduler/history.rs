@@ -3,7 +3,7 @@
 use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
 use crate::tenants::Upload;
-use crate::verification::Claims;
+use crate::verification::ReportedOutcomes;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptLimit, AttemptNumber, Digest, DurationMs, RequeueReason, Resources};
@@ -50,7 +50,8 @@ pub struct History {
     /// The agent that has built the job's software for this task, or to which the task is moving.
     pub(crate) preferred_agent: Option<AgentId>,
     #[serde(default)]
-    pub claims: Claims,
+    #[serde(rename = "claims")]
+    pub reports: ReportedOutcomes,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
     /// Whether the shard has reached [`SHARED_SHORTAGES_MAX`].
@@ -95,7 +96,7 @@ pub(super) static EMPTY: History = History {
     saved_usage: TaskUsage::NONE,
     stay_min: DurationMs(0),
     preferred_agent: None,
-    claims: Claims::NONE,
+    reports: ReportedOutcomes::NONE,
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0, vanished_count: 0 },
     is_often_short: false,

@@ -181,11 +181,11 @@ impl Scheduler {
 
     /// Returns the failures in a job that do not count until there is a verdict on them.
     pub fn provisional_failures(&self, job: JobId) -> impl Iterator<Item = &Arc<EndedAttempt>> {
-        let claims = self.track_records.watched_in(job).flat_map(move |agent| {
+        let reports = self.track_records.watched_in(job).flat_map(move |agent| {
             let tasks = self.track_records.unsettled(job, agent).iter();
-            tasks.filter_map(move |task| self.history(job, *task).claims.of(agent))
+            tasks.filter_map(move |task| self.history(job, *task).reports.of(agent))
         });
-        claims.filter(|claim| claim.is_vote() && claim.is_failure()).map(|claim| &claim.ended)
+        reports.filter(|report| report.is_vote() && report.is_failure()).map(|report| &report.ended)
     }
 
     pub(crate) fn cancellations(&self) -> &CowMap<(JobId, ShardIndex), EventIndex> {
@@ -365,7 +365,7 @@ impl Scheduler {
         for key in Vec::from_iter(requests.take_while(|key| *key <= (id, shards.last))) {
             self.cancellations.remove(&key);
         }
-        if let Some(agent) = self.history(id, shards.first).claims.tested_agent() {
+        if let Some(agent) = self.history(id, shards.first).reports.tested_agent() {
             self.track_records.update(id, agent, |record| record.unsettled.retain(|task| *task != shards.first));
         }
         self.update(id, job, |work| work.finish(job, shards));

@@ -14,10 +14,10 @@
 //!     Leased    --> Rerunning: rerun
 //!     Leased    --> Backoff:   requeue
 //!     Leased    --> Queued:    requeue
-//!     Leased    --> Held:      hold
-//!     Held      --> Rerunning: rerun
-//!     Held      --> Queued:    requeue
-//!     Held      --> Done:      finish
+//!     Leased    --> Pending:   await_verdict
+//!     Pending   --> Rerunning: rerun
+//!     Pending   --> Queued:    requeue
+//!     Pending   --> Done:      finish
 //!     Rerunning --> Backoff:   requeue
 //!     Rerunning --> Queued:    requeue
 //!     Backoff   --> Queued:    end_backoff
@@ -76,7 +76,8 @@ pub enum ShardState {
     /// The shard has an accepted result or needs none. A task has its row.
     Done,
     /// The task has a result from this agent, and waits for a verdict without running again.
-    Held(AgentId),
+    #[serde(rename = "Held")]
+    Pending(AgentId),
 }
 
 /// The competing attempts at a shard. The first result wins.
@@ -239,8 +240,8 @@ impl JobWork {
         assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
     }
 
-    /// `Leased`, `Held`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are
-    /// given up.
+    /// `Leased`, `Pending`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards
+    /// that are given up.
     pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
         if self.untouched.run_of(shards.first).is_some() {
             self.untouched.take(job, shards);
@@ -248,7 +249,7 @@ impl JobWork {
         for shard in self.recorded(shards) {
             let can_finish = matches!(
                 self.state(shard),
-                ShardState::Leased | ShardState::Held(_) | ShardState::Queued(_) | ShardState::Backoff(_)
+                ShardState::Leased | ShardState::Pending(_) | ShardState::Queued(_) | ShardState::Backoff(_)
             );
             assert!(can_finish, "shard {shard} cannot finish while it is {:?}", self.state(shard));
             self.close_record(job, shard, 0);
@@ -271,32 +272,32 @@ impl JobWork {
         }
     }
 
-    /// `Leased` → `Held`.
-    pub(crate) fn hold(&mut self, job: &Job, task: ShardIndex, agent: AgentId) {
-        self.follow_result(job, task, ShardState::Held(agent));
+    /// `Leased` → `Pending`.
+    pub(crate) fn await_verdict(&mut self, job: &Job, task: ShardIndex, agent: AgentId) {
+        self.follow_result(job, task, ShardState::Pending(agent));
     }
 
-    /// `Leased` or `Held` → `Rerunning`.
+    /// `Leased` or `Pending` → `Rerunning`.
     pub(crate) fn rerun(&mut self, job: &Job, task: ShardIndex, rerun: Rerun) {
         self.follow_result(job, task, ShardState::Rerunning(rerun));
     }
 
     fn follow_result(&mut self, job: &Job, task: ShardIndex, state: ShardState) {
-        assert!(matches!(self.state(task), ShardState::Leased | ShardState::Held(_)), "the task must have a result");
+        assert!(matches!(self.state(task), ShardState::Leased | ShardState::Pending(_)), "the task must have a result");
         self.edit(job, task, |record| {
             record.state = state;
             record.history.setbacks = Setbacks::default();
         });
     }
 
-    /// `Leased`, `Held`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
+    /// `Leased`, `Pending`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
     ///
     /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended.
     pub(crate) fn requeue(&mut self, job: &Job, e: &ShardRequeued, agent: AgentId, now: Now) {
         for shard in e.shards.iter() {
             self.shorten_batch(job, shard, 1, now.index);
             match self.state(shard) {
-                ShardState::Leased | ShardState::Held(_) | ShardState::Rerunning(_) => {}
+                ShardState::Leased | ShardState::Pending(_) | ShardState::Rerunning(_) => {}
                 ShardState::Done if e.reason == RequeueReason::Voided => {
                     self.done.remove(Run { first: shard, last: shard });
                 }

@@ -307,7 +307,7 @@ impl Workers {
     }
 
     /// Records that a user vouches for an agent, which has these `capabilities` if it has ever connected.
-    pub(crate) fn claim(&mut self, id: AgentId, user: UserId, capabilities: &Capabilities) {
+    pub(crate) fn set_owner(&mut self, id: AgentId, user: UserId, capabilities: &Capabilities) {
         self.update(id, |worker| worker.claimant = Some(user));
         self.in_place_users.set_member(user, true);
         if self[id].class.is_some() {

@@ -378,7 +378,7 @@ impl Blobs {
     }
 
     /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that hold them now.
-    pub(crate) fn claim(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
+    pub(crate) fn pin(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
         for digest in digests {
             if self.visible(project, digest).is_some() {
                 self.update(project, *digest, |blob| {

@@ -18,7 +18,7 @@ pub use spot_checks::{SignedResult, SpotCheck, SpotChecks};
 pub(crate) use track_records::LastCheck;
 pub use track_records::{TrackRecord, TrackRecords};
 pub use trust::{Reputation, Trust, TrustLevelChange};
-pub use votes::{Claim, Claimed, Claims};
+pub use votes::{OutcomeKind, ReportedOutcome, ReportedOutcomes};
 
 use crate::adapter::{ProgramId, Reliance};
 use crate::agents::Agent;

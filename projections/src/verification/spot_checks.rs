@@ -10,9 +10,9 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, DurationMs, Elapsed, EventIndex, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are
+/// Maximum number of results per job and verifier that are rechecked if the verifier is discredited. Older ones are
 /// forgotten.
-const WITNESSED_MAX: u64 = 1024;
+const CONFIRMATIONS_MAX: u64 = 1024;
 /// After this many attempts at a check, one that is handed back counts as unanswered.
 const EXCUSED_ATTEMPTS_MAX: AttemptNumber = 32;
 
@@ -117,8 +117,9 @@ pub struct SpotChecks {
     open_counts: CowMap<AgentId, u32>,
     /// The open checks that no agent is working on, by the time at which they are ready.
     waiting: CowSet<(Elapsed, JobId, ShardIndex)>,
-    /// Results that a single agent confirmed, by that witness and in the order of confirmation.
-    witnessed: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
+    /// Results that a single agent confirmed, by that verifier and in the order of confirmation.
+    #[serde(rename = "witnessed")]
+    sole_confirmations: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
     /// Results that later work reads, and that no anchor or other provider has confirmed. If that work fails, they are
     /// checked. Each also has an entry in an accumulator, so the project's quota bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
@@ -126,7 +127,7 @@ pub struct SpotChecks {
     notes: Notes,
 }
 
-impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfirmed } except notes);
+impl_root!(SpotChecks { samplers, open, open_counts, waiting, sole_confirmations, unconfirmed } except notes);
 
 /// What the current batch has to decide about spot checks.
 #[derive(Clone, Debug, Default)]
@@ -350,24 +351,25 @@ impl SpotChecks {
         self.unconfirmed.remove(&(job, shard))
     }
 
-    /// Remembers a confirmed result that rests on a single witness, in case that witness is discredited later.
-    pub(crate) fn record_witness(&mut self, check: &SpotCheck) {
-        let mut witnesses = check.confirmations();
-        let (Some(witness), None) = (witnesses.next(), witnesses.next()) else { return };
-        let results = self.witnessed.get_or_default((check.result.lease.job, witness.agent));
+    /// Remembers a confirmed result that rests on a single verifier, in case that verifier is discredited later.
+    pub(crate) fn record_verifier(&mut self, check: &SpotCheck) {
+        let mut verifiers = check.confirmations();
+        let (Some(verifier), None) = (verifiers.next(), verifiers.next()) else { return };
+        let results = self.sole_confirmations.get_or_default((check.result.lease.job, verifier.agent));
         let next_position = results.last().map_or(0, |(last, _)| last + 1);
         results.insert(next_position, check.candidate());
-        if results.len() > WITNESSED_MAX {
+        if results.len() > CONFIRMATIONS_MAX {
             results.pop_first();
         }
     }
 
-    /// Removes and returns the results that rest on `witness` alone.
-    pub(crate) fn take_witnessed_by(&mut self, witness: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
-        let jobs: Vec<JobId> = self.witnessed.keys().filter(|(_, by)| *by == witness).map(|(job, _)| *job).collect();
+    /// Removes and returns the results that rest on `verifier` alone.
+    pub(crate) fn take_confirmed_by(&mut self, verifier: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
+        let jobs: Vec<JobId> =
+            self.sole_confirmations.keys().filter(|(_, by)| *by == verifier).map(|(job, _)| *job).collect();
         let mut by_job = Vec::new();
         for job in jobs {
-            let results = self.witnessed.remove(&(job, witness)).unwrap_or_default();
+            let results = self.sole_confirmations.remove(&(job, verifier)).unwrap_or_default();
             by_job.push((job, results.iter().map(|(_, result)| *result).collect()));
         }
         by_job
@@ -389,9 +391,9 @@ impl SpotChecks {
                 self.samplers.insert((job, agent), sampler);
             }
         }
-        for (witness, mut results) in self.witnessed.take_of(job) {
+        for (verifier, mut results) in self.sole_confirmations.take_of(job) {
             results.retain(|_, candidate| !is_forgotten(candidate.result.lease.shard));
-            self.witnessed.insert((job, witness), results);
+            self.sole_confirmations.insert((job, verifier), results);
         }
     }
 
@@ -407,7 +409,7 @@ impl SpotChecks {
 
     pub(super) fn remove_job(&mut self, job: JobId) {
         self.samplers.take_of(job);
-        self.witnessed.take_of(job);
+        self.sole_confirmations.take_of(job);
         self.forget(job, |_| true);
     }
 }

@@ -19,13 +19,13 @@ impl Invariant for ClaimsAreTracked {
             let mut unsettled = BTreeSet::new();
             for agent in records.watched_in(id) {
                 for &task in records.unsettled(id, agent) {
-                    let has_claim = work.history(task).claims.of(agent).is_some();
-                    ensure(has_claim, || format!("{id}.{task} is unsettled for {agent}, which has no claim"))?;
+                    let has_reports = work.history(task).reports.of(agent).is_some();
+                    ensure(has_reports, || format!("{id}.{task} is unsettled for {agent}, which has no claim"))?;
                     ensure(unsettled.insert(task), || format!("{id}.{task} is unsettled twice"))?;
                 }
             }
             for task in 0..world.jobs[id].shard_count as ShardIndex {
-                let is_tracked = !work.history(task).claims.has_votes() || unsettled.contains(&task);
+                let is_tracked = !work.history(task).reports.has_votes() || unsettled.contains(&task);
                 ensure(is_tracked, || format!("{id}.{task} awaits a verdict, but is not unsettled"))?;
             }
         }

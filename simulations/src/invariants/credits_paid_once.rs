@@ -105,7 +105,7 @@ impl CreditsPaidOnce {
         let held = self.reserved.get(&id).copied().unwrap_or(0);
         // The job may have retired in this very batch. `projection_matches_log` then checks its charge.
         let Some(job) = world.jobs.get(id) else { return Ok(()) };
-        ensure(job.hold.is_some(), || format!("payment for {id}, which has no hold"))?;
+        ensure(job.funding.is_some(), || format!("payment for {id}, which has no hold"))?;
         ensure(job.charged == due, || format!("{id} was charged {}; expected {due}", job.charged))?;
         if job.ended.is_some() {
             return Ok(());

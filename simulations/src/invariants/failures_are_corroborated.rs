@@ -46,7 +46,7 @@ impl Invariant for FailuresAreCorroborated {
             let demand = work.demand(job, task);
             let is_eligible = |world: &World, other: AgentId| {
                 world.agents.connected().any(|connected| connected == other)
-                    && history.claims.of(other).is_none()
+                    && history.reports.of(other).is_none()
                     && world.agents[other].accepts_work()
                     && world.scheduler.workers().meets(other, &demand)
                     && world.verification.trust()[other].lease_limit() > 0

@@ -79,7 +79,7 @@ impl RetiredJobsLeaveNoTrace {
         let chains = format!("{:?}", world.aggregation.chains());
         let mut rest = format!("{world:?}").replace(&chains, "");
         for (agent, _) in world.agents.iter() {
-            rest = rest.replacen(&format!("{:?}", world.scheduler.track_records().set_aside_by(agent)), "[]", 1);
+            rest = rest.replacen(&format!("{:?}", world.scheduler.track_records().excluded_by(agent)), "[]", 1);
         }
         let unfinished = self.0.jobs.values().filter(|job| job.end.is_none());
         let dependencies = Vec::from_iter(unfinished.flat_map(|job| &job.submitted.after).map(|after| after.job));

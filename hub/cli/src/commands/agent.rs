@@ -9,7 +9,7 @@ use crate::terminal::fail::{AUTH, CONFLICT, CommandResult, Failure, UNAVAILABLE}
 use crate::terminal::logging::init_logging;
 use crate::terminal::output;
 use clap::{Args, Subcommand};
-use forge_agent::executors::gpus::{Inventory, Machine};
+use forge_agent::executors::gpus::{GpuSources, Inventory};
 use forge_agent::machine::Allocation;
 use forge_agent::{AgentConfig, DataDir, EnrolError, Registry, ReplaceKeyError, RunError, Stopped, Stored, location};
 use forge_api::agent::AgentStatus;
@@ -271,7 +271,7 @@ pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Fa
     commands.configure(&mut config)?;
     config.region = region.unwrap_or_default();
     if gpu.as_deref() != Some(NO_GPU) {
-        config.gpus = Inventory::new(Machine::this(), gpu).into();
+        config.gpus = Inventory::new(GpuSources::this(), gpu).into();
     }
     config.software = software;
     if lie {

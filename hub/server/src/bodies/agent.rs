@@ -91,7 +91,7 @@ pub(super) fn busy_cpus(worker: &Worker, cpus: u32) -> u32 {
 
 /// Describes an agent with its reviews and the jobs that have set it aside, which may belong to any project.
 pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
-    let jobs = world.scheduler.track_records().set_aside_by(id);
+    let jobs = world.scheduler.track_records().excluded_by(id);
     let set_aside_by = jobs.iter().map(|(job, at)| SetAsideBy { job: job.to_string(), at: at.to_string() }).collect();
     let reviews = world.ledger.reviews(id).map(|(project, review)| Review {
         project: project.to_string(),

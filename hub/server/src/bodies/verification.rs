@@ -21,7 +21,7 @@ pub(super) fn of_tasks(id: JobId, job: &Job, world: &World) -> Option<TaskVerifi
     phrases.extend(outvoted.iter().map(|machine| format!("{machine} was outvoted")));
     Some(TaskVerification {
         summary: Some(phrases.join("; ")),
-        independence: if job.hold.is_some() { Some(independence) } else { None },
+        independence: if job.funding.is_some() { Some(independence) } else { None },
         outvoted,
         withheld: job.withholds_results(),
     })

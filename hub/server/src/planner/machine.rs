@@ -21,20 +21,20 @@ pub struct Start {
 
 /// Tracks the effects running in the current term.
 #[derive(Debug, Default)]
-pub struct Machine {
+pub struct EffectTracker {
     term: Term,
     running: BTreeMap<EffectId, Start>,
     /// The project served most recently.
     last: ProjectId,
 }
 
-impl Machine {
+impl EffectTracker {
     /// Returns the effects to start.
     pub fn poll(&mut self, world: &World, term: Term, now: Timestamp) -> Vec<Start> {
         if term != self.term {
             // Forget the effects of the previous term. The replicated state does the same at the start of a term, so
             // any that are still needed become due again.
-            *self = Machine { term, ..Machine::default() };
+            *self = EffectTracker { term, ..EffectTracker::default() };
         }
         // Wait for the term's first event, which cancels the previous leader's effects.
         if world.cluster.leader().is_none_or(|leader| leader.term != term) {
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn projects_are_served_round_robin() {
         let world = world_with(&[vec![1; 100], vec![2], vec![3; 2]].concat());
-        let mut machine = Machine::default();
+        let mut machine = EffectTracker::default();
         let starts = machine.poll(&world, 1, world.at);
         assert_eq!(projects(&starts), [1, 2, 3, 1, 3, 1, 1, 1, 1]);
         assert!(machine.poll(&world, 1, world.at).is_empty(), "the first project has reached its limit");
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn effects_start_again_after_any_number_of_elections() {
         let mut world = world_with(&[1, 2]);
-        let mut machine = Machine::default();
+        let mut machine = EffectTracker::default();
         for term in 1..300 {
             let starts = machine.poll(&world, term, world.at);
             assert_eq!(projects(&starts), [1, 2]);

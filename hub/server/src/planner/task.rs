@@ -1,7 +1,7 @@
 //! The planner's task: records an effect's start if necessary, runs it, and records its outcome.
 
 use super::inputs::commit;
-use super::machine::{Machine, Start};
+use super::machine::{EffectTracker, Start};
 use super::{Planner, effect};
 use forge_event::{EffectId, EffectStarted};
 use forge_projections::World;
@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// Starts the effects that are due whenever this node is the leader, until the log shuts down.
 pub async fn run(planner: &Planner) {
     let hub = &planner.hub;
-    let mut machine = Machine::default();
+    let mut machine = EffectTracker::default();
     let mut running: FuturesUnordered<BoxFuture<'static, EffectId>> = FuturesUnordered::new();
     let mut applied = hub.applied();
     let mut role = hub.log().role();

@@ -149,7 +149,7 @@ fn describe(
     let work_attempts = || attempts.iter().rev().filter(|attempt| is_recheck || !attempt.is_spot_check());
     let accepted_attempt = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
     let is_done = match work {
-        Some(work) => work.is_accepted(id.shard) && !matches!(work.state(id.shard), scheduler::ShardState::Held(_)),
+        Some(work) => work.is_accepted(id.shard) && !matches!(work.state(id.shard), scheduler::ShardState::Pending(_)),
         // Tasks keep their results even if their job fails or is cancelled.
         None => {
             let is_reused = job.reused.tasks.contains(id.shard);

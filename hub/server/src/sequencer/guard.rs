@@ -5,7 +5,7 @@
 //! the discarded batch's requests again. It owns every request until that has a response, so a panic cannot lose one.
 
 use super::diagnosis::{Containment, Suspects, diagnose};
-use super::machine::Machine;
+use super::machine::BatchBuilder;
 use crate::handle::CommandResult;
 use forge_event::{Clocks, Event, Fact, NodeId, RulesFaulted, Timestamp};
 use forge_projections::{Adapters, Command, CommandError, World};
@@ -27,10 +27,10 @@ struct Pending<T> {
     panic_count: u8,
 }
 
-/// A [`Machine`] that survives panics. `T` identifies a request and is returned with its response.
+/// A [`BatchBuilder`] that survives panics. `T` identifies a request and is returned with its response.
 pub struct Guard<T> {
     /// The guarded state machine. Its tokens are the keys of `submitted`, or `None` for a `rules.faulted` fact.
-    machine: Machine<Option<u64>>,
+    machine: BatchBuilder<Option<u64>>,
     adapters: &'static dyn Adapters,
     submitted: BTreeMap<u64, Pending<T>>,
     next_key: u64,
@@ -58,7 +58,7 @@ impl<T> Guard<T> {
     /// Starts from a copy of the committed state, which must include every entry from earlier terms.
     pub fn new(committed: World, adapters: &'static dyn Adapters) -> Self {
         Guard {
-            machine: Machine::new(committed),
+            machine: BatchBuilder::new(committed),
             adapters,
             submitted: BTreeMap::new(),
             next_key: 0,
@@ -69,7 +69,7 @@ impl<T> Guard<T> {
     }
 
     /// Calls the machine, unless it has panicked before. Returns `None` if it has panicked, now or earlier.
-    fn guarded<R>(&mut self, call: impl FnOnce(&mut Machine<Option<u64>>, &dyn Adapters) -> R) -> Option<R> {
+    fn guarded<R>(&mut self, call: impl FnOnce(&mut BatchBuilder<Option<u64>>, &dyn Adapters) -> R) -> Option<R> {
         if self.panic.is_some() {
             return None;
         }
@@ -96,12 +96,12 @@ impl<T> Guard<T> {
         if self.panic.is_none() && !self.machine.is_open() { Some(self.machine.head()) } else { None }
     }
 
-    /// See [`Machine::wake_at`].
+    /// See [`BatchBuilder::wake_at`].
     pub fn wake_at(&mut self) -> Option<Timestamp> {
         self.guarded(|machine, _| machine.wake_at())?
     }
 
-    /// See [`Machine::submit`].
+    /// See [`BatchBuilder::submit`].
     pub fn submit(&mut self, command: Command, token: T, now: Clocks, salt: impl Fn() -> [u8; 32]) {
         self.submit_pending(Pending { command, token, panic_count: 0 }, now, salt);
     }
@@ -115,7 +115,7 @@ impl<T> Guard<T> {
         self.guarded(|machine, adapters| machine.submit(command, Some(key), now, salt, adapters));
     }
 
-    /// Like [`Machine::close_batch`], but first resubmits the requests that a panic has discarded.
+    /// Like [`BatchBuilder::close_batch`], but first resubmits the requests that a panic has discarded.
     pub fn close_batch(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> Option<Vec<u8>> {
         loop {
             let has_replayed = self.replay(now, &salt);
@@ -171,7 +171,7 @@ impl<T> Guard<T> {
             requests: requests.iter().map(|(_, pending)| &pending.command).collect(),
         };
         let containment = diagnose(keys.len(), |containment| incident.trial(containment))?;
-        let mut machine = Machine::new(incident.committed.clone());
+        let mut machine = BatchBuilder::new(incident.committed.clone());
         let frame = catch(|| incident.record(&mut machine, &containment)).ok()??;
         self.machine = machine;
         self.panic = None;
@@ -189,12 +189,12 @@ impl<T> Guard<T> {
         Some((containment, frame))
     }
 
-    /// See [`Machine::committed`].
+    /// See [`BatchBuilder::committed`].
     pub fn committed(&mut self) {
         self.machine.committed();
     }
 
-    /// See [`Machine::not_committed`].
+    /// See [`BatchBuilder::not_committed`].
     pub fn not_committed(&mut self, error: CommandError) {
         self.machine.not_committed(error);
     }
@@ -238,7 +238,7 @@ struct Incident<'a> {
 
 impl Incident<'_> {
     /// Derives the batch that records a containment, and returns its frame.
-    fn record(&self, machine: &mut Machine<Option<u64>>, containment: &Containment) -> Option<Vec<u8>> {
+    fn record(&self, machine: &mut BatchBuilder<Option<u64>>, containment: &Containment) -> Option<Vec<u8>> {
         if let Some((key, command)) = self.term_start {
             machine.submit(command.clone(), Some(key), self.now, || self.salt, self.adapters);
         }
@@ -247,14 +247,14 @@ impl Incident<'_> {
         self.derive(machine, Command::Fact(fault.into()))
     }
 
-    fn derive(&self, machine: &mut Machine<Option<u64>>, command: Command) -> Option<Vec<u8>> {
+    fn derive(&self, machine: &mut BatchBuilder<Option<u64>>, command: Command) -> Option<Vec<u8>> {
         machine.submit(command, None, self.now, || self.salt, self.adapters);
         machine.close_batch(self.now, || self.salt, self.adapters)
     }
 
     /// Tries a containment on a copy of the state, with a separate batch for each request.
     fn trial(&self, containment: &Containment) -> Result<(), Suspects> {
-        let mut machine = Machine::new(self.committed.clone());
+        let mut machine = BatchBuilder::new(self.committed.clone());
         let kept = (0..self.requests.len()).filter(|position| !containment.requests.contains(position));
         // `None` stands for the first batch, which records the containment.
         for request in std::iter::once(None).chain(kept.map(Some)) {

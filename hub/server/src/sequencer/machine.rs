@@ -70,7 +70,7 @@ struct OpenBatch<T> {
 
 /// The sequencer's state. `T` is a token that identifies a request and is returned with its response.
 #[derive(Debug)]
-pub struct Machine<T> {
+pub struct BatchBuilder<T> {
     head: World,
     agenda: Agenda,
     open: Option<OpenBatch<T>>,
@@ -83,10 +83,10 @@ pub struct Machine<T> {
     broken: bool,
 }
 
-impl<T> Machine<T> {
+impl<T> BatchBuilder<T> {
     /// Starts from a copy of the committed state, which must include every entry from earlier terms.
     pub fn new(committed: World) -> Self {
-        Machine {
+        BatchBuilder {
             head: committed,
             agenda: Agenda::default(),
             open: None,
@@ -137,7 +137,7 @@ impl<T> Machine<T> {
         !self.broken && self.open.as_ref().is_none_or(|o| o.bytes < BATCH_FACT_BYTES_MAX / 2)
     }
 
-    /// Returns when to call [`Machine::close_batch`] even if no command arrives.
+    /// Returns when to call [`BatchBuilder::close_batch`] even if no command arrives.
     pub fn wake_at(&self) -> Option<Timestamp> {
         if self.broken || self.is_at_barrier() || self.open.is_some() || !self.in_flight.is_empty() {
             return None;

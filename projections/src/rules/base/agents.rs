@@ -34,7 +34,7 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
         world.batch.index,
     );
     if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
-        world.scheduler.workers_mut().claim(id, user, &world.agents[id].capabilities);
+        world.scheduler.workers_mut().set_owner(id, user, &world.agents[id].capabilities);
     }
     restart_absence(world, id);
 }

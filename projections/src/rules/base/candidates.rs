@@ -17,11 +17,11 @@ pub enum Objection {
     Failures,
     /// The submitter's tasks in place keep failing on this agent.
     FailingInPlace(AgentId),
-    /// The task needs a second opinion, and this agent's would not count.
+    /// The task needs a verifier, and this agent's would not count.
     NotIndependent,
     /// A verified task's result could not be compared within the agent's class of CPU.
     OtherCpuClass,
-    /// Too many of the agent's claims in the job await a second opinion.
+    /// Too many of the agent's reports in the job await a verdict.
     Unsettled,
     /// The agent lacks the software builds that the job is pinned to, or may be pinned to.
     OtherBuilds,
@@ -30,7 +30,7 @@ pub enum Objection {
     /// The agent has just failed the shard.
     AvoidedUntil(Timestamp),
     /// The shard is suspected of crashing agents, and this agent's crash would not count as evidence.
-    NoWitness,
+    CrashWouldNotCount,
     /// The agent seems to be stalling the shard, and another could run it.
     Stalling,
 }

@@ -42,7 +42,7 @@ pub fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> 
     let quota = world.tenants[id].accumulator_bytes_max();
     let own_bytes = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
-    let counted_bytes = if job.hold.is_some() { others } else { others + own_bytes };
+    let counted_bytes = if job.funding.is_some() { others } else { others + own_bytes };
     if own_bytes > quota || counted_bytes > quota {
         // Blame the other jobs only if this one would fit without them.
         let others = if own_bytes <= quota { Some(others) } else { None };

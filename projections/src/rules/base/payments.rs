@@ -89,7 +89,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
 
 /// Returns what is left of a job's escrow to its project.
 pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
-    let Some(hold) = d.world.jobs[job].hold else { return };
+    let Some(funding) = d.world.jobs[job].funding else { return };
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
     // Running tasks are also paid from the escrow, so keep it. This function is called again once they are revoked.
@@ -97,7 +97,7 @@ pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
         return;
     }
     let amount = Credits(d.world.ledger.balance(Account::JobEscrow(job)).unsigned_abs());
-    d.emit(CreditReleased { job, project: d.world.jobs[job].project(), of: hold.transfer, amount });
+    d.emit(CreditReleased { job, project: d.world.jobs[job].project(), of: funding.transfer, amount });
 }
 
 /// Takes the holdback of agents that lost a verdict in this batch.

@@ -15,7 +15,7 @@ const REQUEUED_RUNS_MAX: usize = 1024;
 
 /// Returns whether results can be taken out of a job: it has been admitted, and has neither ended nor been reduced.
 pub fn is_recallable(world: &World, id: JobId) -> bool {
-    world.jobs.unfinished(id).is_some_and(|job| job.result.is_none() && job.hold.is_some())
+    world.jobs.unfinished(id).is_some_and(|job| job.result.is_none() && job.funding.is_some())
 }
 
 /// Notes that shards have to be requeued.

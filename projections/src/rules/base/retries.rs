@@ -96,7 +96,7 @@ fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
 fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let failed = failed_by(world, job, shard);
     let demand = world.jobs[job].demand(shard);
-    let has_failed = |id| failed.contains(&id) || world.scheduler.history(job, shard).claims.of(id).is_some();
+    let has_failed = |id| failed.contains(&id) || world.scheduler.history(job, shard).reports.of(id).is_some();
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
             || candidates(world, job, shard).all(has_failed))

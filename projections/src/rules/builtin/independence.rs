@@ -1,7 +1,7 @@
-//! Who can confirm a result. An *outsider* to an agent is an anchor, or an agent of another provider.
+//! Who can confirm a result. An agent is *independent* of another if it is an anchor, or belongs to another provider.
 //!
-//! An agent must not be able to leave a job without outsiders, so nothing here depends on what that agent claims to
-//! have, or on the moment that it picks for its delivery.
+//! An agent must not be able to leave a job without independent agents, so nothing here depends on what that agent
+//! claims to have, or on the moment that it picks for its delivery.
 
 use crate::demand::Demand;
 use crate::rules::base::candidates::availability;
@@ -12,9 +12,9 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{AgentId, JobId, ProviderId, Resources, ShardIndex, Timestamp};
 
-/// Returns whether `witness` is independent enough to confirm the results of `agent`.
-pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
-    witness != agent && (world.agents[witness].anchor || provider_of(world, witness) != provider_of(world, agent))
+/// Returns whether `verifier` is independent enough to confirm the results of `agent`.
+pub fn is_independent_of(world: &World, verifier: AgentId, agent: AgentId) -> bool {
+    verifier != agent && (world.agents[verifier].anchor || provider_of(world, verifier) != provider_of(world, agent))
 }
 
 /// Returns the provider of an agent, unless the agent has been forgotten.
@@ -48,16 +48,16 @@ pub fn available<'w>(
     present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.workers().meets(*id, demand))
 }
 
-/// Returns whether an outsider could confirm an agent's result for a shard.
-pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
-    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
+/// Returns whether an independent agent could confirm an agent's result for a shard.
+pub fn has_independent_agent(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
+    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_independent_of(world, id, agent))
 }
 
-/// Returns whether an agent's result for a shard has to be confirmed by an outsider before its job moves on.
+/// Returns whether an agent's result for a shard has to be confirmed by an independent agent before its job moves on.
 pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
     let job = &world.jobs[id];
     job.is_critical()
-        || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
+        || job.is_decisive(shard) && !world.agents[agent].anchor && has_independent_agent(world, (id, shard), agent)
 }
 
 /// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
@@ -81,7 +81,7 @@ pub fn confirmable_capacity(
         }
     }
     let is_corroborated = world.agents[reporter].anchor
-        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
+        || failed_by(world, id, shard).iter().any(|other| is_independent_of(world, *other, reporter));
     if !is_corroborated && by_provider.len() > 1 {
         by_provider.remove(&world.agents[reporter].provider);
     }

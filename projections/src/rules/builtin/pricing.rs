@@ -75,7 +75,7 @@ fn exceeded_limit(world: &World, id: ProjectId, cost: Credits) -> Option<CreditL
 
 /// Returns all that will have been reserved for a job once a further stage with this `price` is funded.
 fn total_with(job: &Job, price: Credits) -> Credits {
-    Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0)
+    Credits(job.funding.map_or(0, |funding| funding.amount.0) + price.0)
 }
 
 /// Returns whether funding a job's current stage would take the job's total above `max`.
@@ -87,7 +87,7 @@ pub fn would_exceed(world: &World, id: JobId, max: Credits) -> bool {
 pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     let job = &world.jobs[e.job];
     let project = job.project();
-    let is_admitted = job.hold.is_some();
+    let is_admitted = job.funding.is_some();
     let price = stage_price(world, e.job).expect("a funded job has a price");
     world.ledger.fund_stage(e.job, job, price, e.amount);
     world.jobs.fund_stage(e.job, price, world.batch.index);

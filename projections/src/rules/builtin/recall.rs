@@ -185,7 +185,7 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
             spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
         }
         // The stages that replace the discarded ones have to fit within the job's credit limit.
-        let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
-        world.jobs.discard_stages_after(e.job, changed_stage, held);
+        let funded = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
+        world.jobs.discard_stages_after(e.job, changed_stage, funded);
     }
 }

@@ -1,6 +1,6 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
-use super::independence::{is_credible, is_outsider};
+use super::independence::{is_credible, is_independent_of};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::trust::sync_lease_limit;
 use crate::scheduler::LeaseEnd;
@@ -123,14 +123,14 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         let agent = check.result.agent;
-        // A witness is an agent whose answer matched.
-        let mut witnesses = check.confirmations().map(|witness| witness.agent);
-        if witnesses.any(|witness| is_credible(world, witness) && is_outsider(world, witness, agent)) {
+        // A verifier is an agent whose answer matched.
+        let mut verifiers = check.confirmations().map(|verifier| verifier.agent);
+        if verifiers.any(|verifier| is_credible(world, verifier) && is_independent_of(world, verifier, agent)) {
             let stage = stage_of(world, &check.result);
             world.aggregation.accumulators_mut().confirm(stage, agent);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
-        world.verification.spot_checks_mut().record_witness(&check);
+        world.verification.spot_checks_mut().record_verifier(&check);
         add_to_reputation(world, &check);
     }
     world.verification.count_confirmed(e.job, e.shards.count());
@@ -140,7 +140,7 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
 /// Counts a confirmed result towards its agent's trust level and holdback, and towards the cluster's error rate.
 fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     let SignedResult { agent, lease, .. } = check.result;
-    let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
+    let is_independent = check.confirmations().any(|verifier| may_release_holdback(world, verifier.agent, agent));
     if is_independent {
         world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
     }
@@ -149,12 +149,12 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     sync_lease_limit(world, agent);
 }
 
-/// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
+/// Returns whether a verifier is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
 /// one provider could otherwise release each other's holdback.
-fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
-    let witness = &world.agents[witness];
+fn may_release_holdback(world: &World, verifier: AgentId, agent: AgentId) -> bool {
+    let verifier = &world.agents[verifier];
     let agent = &world.agents[agent];
-    witness.anchor || !world.agents.has_anchors() && witness.provider != agent.provider
+    verifier.anchor || !world.agents.has_anchors() && verifier.provider != agent.provider
 }
 
 /// Returns the job and the number of the stage that a result belongs to.
@@ -207,15 +207,15 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
     }
 }
 
-/// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
-pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
-    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
+/// Withdraws the confirmations that rest on a discredited verifier alone, and has those results checked again.
+pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
+    for (job, results) in world.verification.spot_checks_mut().take_confirmed_by(verifier) {
         world.working_on(job);
         if world.jobs[job].result.is_some() {
             continue;
         }
         for Candidate { result, .. } in &results {
-            if is_outsider(world, witness, result.agent) {
+            if is_independent_of(world, verifier, result.agent) {
                 let stage = stage_of(world, result);
                 world.aggregation.accumulators_mut().withdraw_confirmation(stage, result.agent);
             }

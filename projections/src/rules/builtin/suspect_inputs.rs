@@ -4,7 +4,7 @@
 //! fails, the unconfirmed results that the failed work has read are checked. A wrong one is then recalled as usual, at
 //! no charge to the client. If all of them hold, the work fails again, and so does the job.
 
-use super::independence::has_outsider;
+use super::independence::has_independent_agent;
 use super::spot_checks;
 use super::spot_checks::RECHECKS_MAX;
 use crate::jobs::JobState;
@@ -26,7 +26,7 @@ pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 /// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
 fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let world = &*d.world;
-    let Some(job) = world.jobs.unfinished(id).filter(|job| job.hold.is_some()) else {
+    let Some(job) = world.jobs.unfinished(id).filter(|job| job.funding.is_some()) else {
         return false;
     };
     // Only shards before `end` can be to blame and, if the failure names any, only those.
@@ -90,6 +90,6 @@ struct Confirmable(BTreeMap<AgentId, bool>);
 
 impl Confirmable {
     fn contains(&mut self, world: &World, &SignedResult { agent, lease, .. }: &SignedResult) -> bool {
-        *self.0.entry(agent).or_insert_with(|| has_outsider(world, (lease.job, lease.shard), agent))
+        *self.0.entry(agent).or_insert_with(|| has_independent_agent(world, (lease.job, lease.shard), agent))
     }
 }

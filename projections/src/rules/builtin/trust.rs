@@ -40,7 +40,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     {
         world.verification.record_outcome(&result, CheckOutcome::Wrong);
     }
-    spot_checks::recheck_witnessed(world, e.agent);
+    spot_checks::recheck_confirmed_by(world, e.agent);
 }
 
 /// Counts an attempt without a result against its agent, if the agent is to blame.

@@ -3,7 +3,7 @@
 //! Peers can only raise a doubt. Proving a result wrong takes an anchor and a second agent or, in a cluster without
 //! anchors, three providers.
 
-use super::independence::{is_credible, is_outsider, provider_of};
+use super::independence::{is_credible, is_independent_of, provider_of};
 use super::trust;
 use super::verifiers::Eligibility;
 use crate::rules::base::decider::Decider;
@@ -46,8 +46,8 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     let agreeing_min = world.jobs[check.result.lease.job].agreeing_min();
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
-        let witnesses = check.results().filter(|result| is_credible(world, result.agent));
-        return if witnesses.count() < agreeing_min { Verdict::Open } else { Verdict::Confirmed };
+        let verifiers = check.results().filter(|result| is_credible(world, result.agent));
+        return if verifiers.count() < agreeing_min { Verdict::Open } else { Verdict::Confirmed };
     }
 
     let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
@@ -137,9 +137,9 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
-    let is_valid_witness =
-        |witness: &SignedResult| !check.is_required || is_outsider(&d.world, witness.agent, check.result.agent);
-    if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
+    let is_valid_verifier =
+        |verifier: &SignedResult| !check.is_required || is_independent_of(&d.world, verifier.agent, check.result.agent);
+    if check.result.digest == correct && check.confirmations().any(is_valid_verifier) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
         // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an

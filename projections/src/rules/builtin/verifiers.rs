@@ -3,7 +3,7 @@
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
 //! most of its checks.
 
-use super::independence::{available, demand_of_check, is_outsider, provider_of};
+use super::independence::{available, demand_of_check, is_independent_of, provider_of};
 use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;
@@ -48,7 +48,7 @@ impl Pending {
     }
 }
 
-enum Checker {
+enum VerifierSearch {
     Free(AgentId),
     /// An agent may be able to take the check later.
     Busy,
@@ -61,7 +61,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
         d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
     });
-    let mut jobs_with_busy_checkers = BTreeSet::new();
+    let mut jobs_with_busy_verifiers = BTreeSet::new();
     // Assignments are collected here, so that several can share an event.
     let mut pending = Pending::default();
     for &(job, shard) in &ready {
@@ -71,7 +71,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         }
         // A decision about another check may have closed this one.
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
-        if check.ready_at.is_none() || jobs_with_busy_checkers.contains(&job) && !check.is_disputed() {
+        if check.ready_at.is_none() || jobs_with_busy_verifiers.contains(&job) && !check.is_disputed() {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
@@ -79,15 +79,15 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
 
         let mut eligibility = Eligibility::of(&d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
-            Some((_, Checker::Busy)) => {
-                jobs_with_busy_checkers.insert(job);
+            Some((_, VerifierSearch::Busy)) => {
+                jobs_with_busy_verifiers.insert(job);
                 let awaits_anchor = eligibility.awaits_anchor();
                 let is_awaited = |id| eligibility.allows(id) && (!awaits_anchor || d.world.agents[id].anchor);
                 let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], is_awaited);
                 d.withheld.extend(agents);
                 continue;
             }
-            Some((attempt, Checker::Free(agent))) => {
+            Some((attempt, VerifierSearch::Free(agent))) => {
                 d.assignable -= 1;
                 // An assignment that reserves resources is emitted at once, because the next search sees
                 // only the reservations in the state.
@@ -104,7 +104,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                     pending.flush(d);
                 }
             }
-            Some((_, Checker::None)) | None => {
+            Some((_, VerifierSearch::None)) | None => {
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);
@@ -148,7 +148,7 @@ impl<'w> Eligibility<'w> {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
             let is_fresh = !world.verification.trust()[id].is_suspect()
-                && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
+                && check.asked.iter().all(|asked| is_independent_of(world, id, *asked));
             return (is_fresh || !wants_fresh)
                 && self.can_vote(id)
                 && world.scheduler.workers().meets(id, demand)
@@ -177,7 +177,7 @@ impl<'w> Eligibility<'w> {
         if check.answers.iter().any(|answer| answer.agent == id) {
             return false;
         }
-        // Once an anchor has a result in a dispute, any agent that has not voted may supply the second opinion. Its
+        // Once an anchor has a result in a dispute, any agent that has not voted may break the tie. Its
         // provider does not matter, because it cannot overrule the anchor.
         if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
             return voters.all(|voter| voter != id);
@@ -188,7 +188,7 @@ impl<'w> Eligibility<'w> {
         } else {
             // In a dispute, an anchor does not use up its provider's vote.
             let is_neutral = |voter| voter != id && check.is_disputed() && world.agents.is_anchor(voter);
-            voters.all(|voter| is_neutral(voter) || is_outsider(world, id, voter))
+            voters.all(|voter| is_neutral(voter) || is_independent_of(world, id, voter))
         }
     }
 }
@@ -196,7 +196,7 @@ impl<'w> Eligibility<'w> {
 /// Finds an agent for a check.
 ///
 /// `eligibility` is left as it was in the last search.
-fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> Checker {
+fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let world = eligibility.world;
     let check = eligibility.check;
     let job = eligibility.check.result.lease.job;
@@ -206,7 +206,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
     for wants_fresh in [true, false] {
         eligibility.wants_fresh = wants_fresh;
-        if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, pending, &d.withheld) {
+        if let found @ (VerifierSearch::Free(_) | VerifierSearch::Busy) = find(eligibility, pending, &d.withheld) {
             return found;
         }
     }
@@ -217,11 +217,11 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
         d.wake_at(until);
     }
     let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
-    if must_wait { Checker::Busy } else { Checker::None }
+    if must_wait { VerifierSearch::Busy } else { VerifierSearch::None }
 }
 
 /// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
-fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> Checker {
+fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> VerifierSearch {
     let Eligibility { world, check, demand, .. } = eligibility;
     let workers = world.scheduler.workers();
     let job = check.result.lease.job;
@@ -242,10 +242,10 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
         let anchors = world.agents.anchors().filter(is_eligible);
         if let Some(anchor) = anchors.filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
-            return Checker::Free(anchor);
+            return VerifierSearch::Free(anchor);
         }
         if eligibility.awaits_anchor() {
-            return Checker::Busy;
+            return VerifierSearch::Busy;
         }
     }
 
@@ -260,9 +260,13 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
         })
     };
     if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
-        return Checker::Free(agent);
+        return VerifierSearch::Free(agent);
     }
     // Also wait for an eligible agent that has only just disconnected, because it usually returns within seconds.
     let may_return = || workers.in_grace().any(|id| eligibility.allows_once_connected(id));
-    if world.agents.connected().any(|id| is_eligible(&id)) || may_return() { Checker::Busy } else { Checker::None }
+    if world.agents.connected().any(|id| is_eligible(&id)) || may_return() {
+        VerifierSearch::Busy
+    } else {
+        VerifierSearch::None
+    }
 }

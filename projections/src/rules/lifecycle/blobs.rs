@@ -58,8 +58,8 @@ pub fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded)
     world.tenants.blobs_mut().record_upload(e, user, now);
 }
 
-/// Checks a claim on blobs. Blobs that the project no longer has are ignored; the node detects them afterwards and
-/// tells its client.
+/// Checks a request to pin blobs. Blobs that the project no longer has are ignored; the node detects them afterwards
+/// and tells its client.
 pub fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);

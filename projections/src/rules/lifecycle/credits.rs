@@ -82,7 +82,7 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
 fn unspend(world: &mut World, id: JobId, amount: Credits) {
     let job = &world.jobs[id];
     world.batch.because(job.ended.unwrap_or(job.updated));
-    world.tenants.unspend(job.project(), amount, job.hold.expect("the job has reserved credits").admitted);
+    world.tenants.unspend(job.project(), amount, job.funding.expect("the job has reserved credits").admitted);
 }
 
 /// Takes the results that an accrual pays for off the ledger's unpaid list, and links them to the payment.

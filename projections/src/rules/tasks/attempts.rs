@@ -43,7 +43,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
         return true;
     }
     // If the task has a result already, that result is judged once nobody else can be asked.
-    if !verifiers::camps(world, e.job, task).is_empty() {
+    if !verifiers::vote_groups(world, e.job, task).is_empty() {
         return false;
     }
     if e.reason == RequeueReason::Revoked {
@@ -89,7 +89,7 @@ pub fn abandon_crashing(d: &mut Decider<'_>) {
     for (agent, LeaseId { job, shard, .. }) in crashing {
         d.working_on(job);
         let is_queued = d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some());
-        if is_queued && !d.world.scheduler.history(job, shard).claims.has_votes() {
+        if is_queued && !d.world.scheduler.history(job, shard).reports.has_votes() {
             d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
         }
     }

@@ -61,7 +61,7 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
     let is_queued = |task: &ShardIndex| {
         matches!(
             work.state(*task),
-            ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_) | ShardState::Held(_)
+            ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_) | ShardState::Pending(_)
         )
     };
     let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
@@ -69,9 +69,9 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
     d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
     if !tasks.is_empty() && !d.is_full() {
         d.emit(TasksCancelled { job, tasks });
-        // Failures may have been held for the verdict on one of these tasks.
-        let has_claims = d.world.scheduler.track_records().watched_in(job).next().is_some();
-        d.defer_if(has_claims);
+        // Failures may have been waiting for the verdict on one of these tasks.
+        let has_reports = d.world.scheduler.track_records().watched_in(job).next().is_some();
+        d.defer_if(has_reports);
     }
 }
 

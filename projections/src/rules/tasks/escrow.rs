@@ -71,8 +71,8 @@ impl<'w> Escrow<'w> {
     }
 
     /// Returns the total credits that must be reserved for the job before one more task can start.
-    pub fn hold_for_one(&self) -> Credits {
-        Credits(self.job.hold.map_or(0, |hold| hold.amount.0) + self.shortfall(1))
+    pub fn total_with_one_more(&self) -> Credits {
+        Credits(self.job.funding.map_or(0, |funding| funding.amount.0) + self.shortfall(1))
     }
 
     /// Returns how many more micro-credits the escrow can receive, and which limit sets that maximum.
@@ -80,14 +80,14 @@ impl<'w> Escrow<'w> {
         let world = self.world;
         let id = self.job.project();
         let project = &world.tenants[id];
-        let held = self.job.hold.map_or(0, |hold| hold.amount.0);
+        let funded = self.job.funding.map_or(0, |funding| funding.amount.0);
         let available = world.spendable(id);
         let reserved = world.ledger.escrow(id);
         let job_max = self.job.submitted.limits.max_credits();
         let spent = Credits(self.job.charged);
         let limits = [
             Some((available.0, CreditLimit::Balance { available, reserved })),
-            job_max.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
+            job_max.map(|max| (max.0.saturating_sub(funded), CreditLimit::Job { max, spent })),
             project.credits_left_today(world.at).map(|left| (left.0, CreditLimit::Today(left))),
             project.quota.credits.map(|max| (max.0.saturating_sub(reserved.0), CreditLimit::Quota { max, reserved })),
         ];
@@ -175,7 +175,7 @@ impl<'w> Escrow<'w> {
 pub fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
     let escrow = Escrow::of(world, id).ok_or_else(|| Failure::NoPrice(job.submitted.kind.clone()))?;
-    if job.hold.is_none() {
+    if job.funding.is_none() {
         check_accumulator_quota(world, job)?;
     }
     escrow.top_up_for_one()
@@ -183,15 +183,15 @@ pub fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
 
 /// Returns whether funding a job's next task would take the job's total above `max`.
 pub fn would_exceed(world: &World, id: JobId, max: Credits) -> bool {
-    Escrow::of(world, id).is_some_and(|escrow| escrow.shortfall(1) > 0 && escrow.hold_for_one() > max)
+    Escrow::of(world, id).is_some_and(|escrow| escrow.shortfall(1) > 0 && escrow.total_with_one_more() > max)
 }
 
 /// Records credits that have been added to a job's escrow. The first such event funds the job's only stage.
 pub fn funded(world: &mut World, e: &CreditReserved) {
     let job = &world.jobs[e.job];
-    if job.hold.is_some() {
+    if job.funding.is_some() {
         world.batch.because(job.updated);
-        world.jobs.adjust_hold(e.job, e.amount.0.cast_signed());
+        world.jobs.adjust_funding(e.job, e.amount.0.cast_signed());
     } else {
         world.batch.because(job.current_stage().1.planned);
         world.jobs.fund_stage(e.job, e.amount, world.batch.index);
@@ -201,7 +201,7 @@ pub fn funded(world: &mut World, e: &CreditReserved) {
 /// Records credits that a job has given back. While the job is unfinished, they count towards its limit no more.
 pub fn released(world: &mut World, e: &CreditReleased) {
     if world.jobs.unfinished(e.job).is_some() {
-        world.jobs.adjust_hold(e.job, -e.amount.0.cast_signed());
+        world.jobs.adjust_funding(e.job, -e.amount.0.cast_signed());
     }
 }
 

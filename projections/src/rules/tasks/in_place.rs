@@ -1,6 +1,6 @@
 //! Tasks that run in place. Two runs would write to one folder, so one that may have started is never repeated unasked.
 //!
-//! No failure gets a second opinion, then. A broken machine is recognised by failing while another one does not.
+//! No failure is rerun on another agent, then. A broken machine is recognised by failing while another one does not.
 
 use crate::rules::base::candidates::{Objection, candidates};
 use crate::world::{RowOutcome, TaskRow, World};

@@ -8,7 +8,7 @@ use crate::rules::base::decider::Decider;
 use crate::rules::base::history::amend_history;
 use crate::rules::base::leases::withdrawal;
 use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
-use crate::verification::Claimed;
+use crate::verification::OutcomeKind;
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -53,9 +53,9 @@ pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, repor
                 checkpoint: None,
             },
         );
-        let is_claim = reason.ending().blame == Blame::Agent || reason == Crashed;
-        if is_claim && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
-            outcomes::add_setback(world, record.clone(), Claimed::NoResult, DurationMs(0));
+        let counts_against_agent = reason.ending().blame == Blame::Agent || reason == Crashed;
+        if counts_against_agent && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
+            outcomes::add_failed_attempt(world, record.clone(), OutcomeKind::NoResult, DurationMs(0));
         }
         if reason == Revoked {
             note_if_outlasting(world, agent, lease);

@@ -20,15 +20,15 @@ use forge_event::{
     PaidResults, Payer, Phase, Purpose, Rate, Resources,
 };
 
-/// Returns the run time that an agent has `claimed` for a live attempt, capped at the longest that it can have run.
-fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
+/// Returns the run time that an agent has `reported` for a live attempt, capped at the longest that it can have run.
+fn credible_time(world: &World, agent: AgentId, lease: LeaseId, reported: DurationMs) -> DurationMs {
     let job = &world.jobs[lease.job];
     let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
     let limit = job.time_limit(lease.shard).expect("the job is metered");
     let metering = job.tasks().expect("the job is metered").policy.metering;
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
-    let held = world.clocks().longest_since(grant.assigned_at);
-    claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
+    let leased_for = world.clocks().longest_since(grant.assigned_at);
+    reported.min(leased_for).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
 
 /// Returns the time up to which an agent is paid. It may have run nothing since it was disconnected.
@@ -42,25 +42,26 @@ fn bill(
     world: &mut World,
     end: LeaseEnd<'_>,
     purpose: Purpose,
-    claims: impl Iterator<Item = DurationMs>,
+    reported_times: impl Iterator<Item = DurationMs>,
 ) -> Vec<DurationMs> {
     let LeaseEnd { agent, job: id, attempt, shards, .. } = end;
     let job = &world.jobs[id];
     let count = shards.count();
     let times =
-        Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
-    let mut claimed_cpu_ms = 0;
+        Vec::from_iter(end.leases().zip(reported_times).map(|(lease, time)| credible_time(world, agent, lease, time)));
+    let mut reported_cpu_ms = 0;
     let mut billed_cpu_ms = 0;
     for (task, time) in shards.iter().zip(&times) {
-        claimed_cpu_ms = (time.0 * u64::from(job.demand(task).resources().cpus)).saturating_add(claimed_cpu_ms);
+        reported_cpu_ms = (time.0 * u64::from(job.demand(task).resources().cpus)).saturating_add(reported_cpu_ms);
         billed_cpu_ms += u128::from(time.0) * u128::from(world.ledger.billed_cpus(job, task));
     }
     // Cap the CPU time at what the agent's CPUs can have delivered, and the time of its GPUs in proportion.
     let now = world.clocks();
-    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, claimed_cpu_ms, now);
-    let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(claimed_cpu_ms.max(1));
+    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, reported_cpu_ms, now);
+    let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(reported_cpu_ms.max(1));
     let price = world.ledger.price_of(job).expect("an admitted job has a price");
-    // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their pay.
+    // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their
+    // pay.
     let reports = end.leases().filter_map(|lease| world.scheduler.attempts().observed(lease));
     let build_ms: u128 = reports.map(|seen| u128::from(seen.built_by(paid_until(world, agent)).0)).sum();
     let total = price.of_cpu_ms(billed_cpu_ms + build_ms);
@@ -96,13 +97,13 @@ fn bill(
 /// Bills results by the time that their agent reports, and updates the job's run time estimate. Call this while their
 /// leases are live.
 pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
-    let claims =
+    let reported_times =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
-    let times = bill(world, end, Purpose::Result, claims);
+    let times = bill(world, end, Purpose::Result, reported_times);
     let was_known = world.jobs[end.job].task_times().are_known();
 
-    // On a remote agent, the time for which a lease was held beyond its task's run time is overhead. That is not so for
-    // a prefetched lease, which has also waited in the agent's queue.
+    // On a remote agent, the time for which a lease has lasted beyond its task's run time is overhead. That is not so
+    // for a prefetched lease, which has also waited in the agent's queue.
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
@@ -143,8 +144,8 @@ fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     let until = paid_until(world, end.agent);
     let run_time_of =
         |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |attempt| attempt.ran_by(until));
-    let claims = Vec::from_iter(end.leases().map(run_time_of));
-    bill(world, end, Purpose::Stopped, claims.into_iter());
+    let reported_times = Vec::from_iter(end.leases().map(run_time_of));
+    bill(world, end, Purpose::Stopped, reported_times.into_iter());
 }
 
 /// Bills the builds of attempts that are otherwise free. Call this while their leases are live.
@@ -271,10 +272,10 @@ pub fn settle(d: &mut Decider<'_>) {
         let Some(escrow) = Escrow::of(&d.world, id) else { continue };
         let job = &d.world.jobs[id];
         let project = job.project();
-        let hold = job.hold.expect("only admitted jobs are noted");
+        let funding = job.funding.expect("only admitted jobs are noted");
         if !job.is_starved() {
             if let Some(amount) = escrow.surplus() {
-                d.emit(CreditReleased { job: id, project, of: hold.transfer, amount });
+                d.emit(CreditReleased { job: id, project, of: funding.transfer, amount });
             }
             continue;
         }

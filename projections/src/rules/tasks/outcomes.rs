@@ -1,4 +1,4 @@
-//! Recording claims, and choosing those that need a second opinion.
+//! Recording reports, and choosing those that need a verifier.
 
 use super::{interruptions, rows, verdicts, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
@@ -6,28 +6,28 @@ use crate::jobs::{Check, EndedAttempt};
 use crate::random::{Random, split_mix};
 use crate::rules::base::history::amend_history;
 use crate::scheduler::Rerun;
-use crate::verification::{Claimed, Claims, LastCheck};
+use crate::verification::{LastCheck, OutcomeKind, ReportedOutcomes};
 use crate::world::World;
 use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, DurationMs, JobId, LeaseId, RequeueReason, ShardIndex};
 
-/// An unverified job repeats this many of each machine's failures, and one more for every `TASKS_PER_REPEAT` tasks.
+/// An unverified job repeats this many of each agent's failures, and one more for every `TASKS_PER_REPEAT` tasks.
 const FIRST_REPEATS: u64 = 2;
 const TASKS_PER_REPEAT: u64 = 4;
 
 /// What it takes for a result to stand.
 enum Need {
     Nothing,
-    /// The machine's earlier claims have to hold.
+    /// The agent's earlier reports have to hold.
     EarlierVerdicts,
-    SecondOpinion,
+    Verifier,
 }
 
-/// Changes the claims about a task, and keeps the machines' lists of unsettled ones in step.
-pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce(&mut Claims)) {
-    let before = world.scheduler.history(job, task).claims.tested_agent();
-    amend_history(world, job, task, |history| edit(&mut history.claims));
-    let after = world.scheduler.history(job, task).claims.tested_agent();
+/// Changes the reports about a task, and keeps the agents' lists of unsettled ones in step.
+pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce(&mut ReportedOutcomes)) {
+    let before = world.scheduler.history(job, task).reports.tested_agent();
+    amend_history(world, job, task, |history| edit(&mut history.reports));
+    let after = world.scheduler.history(job, task).reports.tested_agent();
     if before == after {
         return;
     }
@@ -41,20 +41,20 @@ pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce
 }
 
 /// Records an attempt after which its task runs again in any case. `ran` is the time that it has charged.
-pub fn add_setback(world: &mut World, ended: Arc<EndedAttempt>, claimed: Claimed, ran: DurationMs) {
+pub fn add_failed_attempt(world: &mut World, ended: Arc<EndedAttempt>, kind: OutcomeKind, ran: DurationMs) {
     let LeaseId { job, shard: task, .. } = ended.lease;
-    if claimed != Claimed::Excused {
+    if kind != OutcomeKind::Excused {
         world.scheduler.track_records_mut().update(job, ended.agent, |record| record.count_ending(&ended, false));
     }
-    change(world, job, task, |claims| claims.add(ended, claimed, ran));
+    change(world, job, task, |reports| reports.add(ended, kind, ran));
 }
 
-/// Records an attempt that could finish its task, which then gets its row, runs again or is held for a verdict.
+/// Records an attempt that could finish its task, which then gets its row, runs again or waits for a verdict.
 pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome, adapters: &dyn Adapters) {
     let agent = ended.agent;
     let LeaseId { job: id, shard: task, attempt } = ended.lease;
     let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
-    let is_first_result = !world.scheduler.history(id, task).claims.has_votes();
+    let is_first_result = !world.scheduler.history(id, task).reports.has_votes();
     world.scheduler.track_records_mut().update(id, agent, |record| {
         if is_first_result {
             record.task_count += u64::from(outcome.count);
@@ -67,7 +67,7 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
 
     let need = match world.jobs[id].task_verification() {
         Some(_) if has_succeeded && is_first_result => need_of_verified_success(world, agent, ended.lease),
-        Some(_) => Need::SecondOpinion,
+        Some(_) => Need::Verifier,
         None if has_succeeded || world.jobs[id].in_place().is_some() => Need::Nothing,
         None => need_of_unverified_failure(world, agent, ended.lease),
     };
@@ -78,20 +78,22 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
     // Without verification, all failures agree.
     let product = world.jobs[id].product(task, &outcome.result, adapters).map_or(Digest::default(), |it| it.digest);
     let ended = interruptions::keep(world, ended);
-    change(world, id, task, |claims| claims.add(ended, Claimed::Vote { has_succeeded, product }, outcome.duration));
+    change(world, id, task, |reports| {
+        reports.add(ended, OutcomeKind::Vote { has_succeeded, product }, outcome.duration)
+    });
     let job = &world.jobs[id];
-    if matches!(need, Need::SecondOpinion) {
-        if verdicts::reach(world, id, task).is_none() {
+    if matches!(need, Need::Verifier) {
+        if verdicts::decide_verdict(world, id, task).is_none() {
             let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::Probed };
             let rerun = Rerun { agent, attempt, reason, accepted: world.batch.index };
             return world.scheduler.update(id, job, |work| work.rerun(job, task, rerun));
         }
         world.scheduler.note_decided(id, task);
     }
-    world.scheduler.update(id, job, |work| work.hold(job, task, agent));
+    world.scheduler.update(id, job, |work| work.await_verdict(job, task, agent));
 }
 
-/// Samples a success. The draw follows the result, so no machine can know which ones are checked.
+/// Samples a success. The draw follows the result, so no agent can know which ones are checked.
 fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
     let is_unproven = world.scheduler.track_records_mut().update(id, agent, |record| match record.last_check {
@@ -106,26 +108,26 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
     let is_due = is_unproven
         || verifiers::must_be_confirmed(world, job, agent)
-        || world.scheduler.history(id, task).claims.iter().any(|claim| claim.claimed != Claimed::NoResult)
+        || world.scheduler.history(id, task).reports.iter().any(|report| report.kind != OutcomeKind::NoResult)
         || random.below(100) < world.verification.checks_percent(job.submitted.verify);
-    if is_due { Need::SecondOpinion } else { Need::Nothing }
+    if is_due { Need::Verifier } else { Need::Nothing }
 }
 
-/// Decides whether a failure is repeated, and if so deducts that from its machine's allowance.
+/// Decides whether a failure is repeated, and if so deducts that from its agent's allowance.
 fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
     let job = &world.jobs[id];
-    let claims = &world.scheduler.history(id, task).claims;
+    let reports = &world.scheduler.history(id, task).reports;
     let is_only_task = job.shard_count == 1 && !job.accepts_tasks();
-    let has_failed_elsewhere = claims.iter().any(|claim| claim.is_failure() && claim.agent() != agent);
-    if is_only_task || has_failed_elsewhere || verifiers::of(world, id, task).all(|(other, _)| other == agent) {
+    let has_failed_elsewhere = reports.iter().any(|report| report.is_failure() && report.agent() != agent);
+    if is_only_task || has_failed_elsewhere || verifiers::available(world, id, task).all(|(other, _)| other == agent) {
         return Need::Nothing;
     }
     let stands_out = world.scheduler.track_records().stands_out(id, agent, 0);
     world.scheduler.track_records_mut().update(id, agent, |record| {
         if stands_out || record.repeat_count < FIRST_REPEATS + record.task_count / TASKS_PER_REPEAT {
             record.repeat_count += 1;
-            Need::SecondOpinion
+            Need::Verifier
         } else if record.unsettled.is_empty() {
             Need::Nothing
         } else {

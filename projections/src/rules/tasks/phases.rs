@@ -69,14 +69,14 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
     let LeaseId { job: id, shard, .. } = status.lease;
     let earlier = world.scheduler.attempts().observed(status.lease);
     let phase = status.phase.max(world.scheduler.attempts().phase(status.lease));
-    let held = now.clocks().longest_since(grant.assigned_at);
+    let leased_for = now.clocks().longest_since(grant.assigned_at);
     let at = world.cluster.deadline(now.at);
     let seen = Observed {
         agent,
         phase,
         is_shortened: status.batch_size.is_some() || earlier.is_some_and(|seen| seen.is_shortened),
         cpus: world.ledger.billed_cpus(&world.jobs[id], shard),
-        ran: status.ran.min(held),
+        ran: status.ran.min(leased_for),
         transferred_bytes: status.transferred_bytes,
         at,
         build_memory_bytes: if phase == Phase::Building {
@@ -93,7 +93,7 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
     }
     if seen.phase == Phase::Building {
         world.scheduler.set_aside(agent, status.lease, now.index);
-        world.scheduler.account_for_build(agent, id, &world.jobs[id], held.min(UNOBSERVED_TIME_MAX), at);
+        world.scheduler.account_for_build(agent, id, &world.jobs[id], leased_for.min(UNOBSERVED_TIME_MAX), at);
     } else if seen.phase >= Phase::Running {
         world.scheduler.record_start(&world.jobs[id], status.lease, agent);
     }

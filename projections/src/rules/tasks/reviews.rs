@@ -1,6 +1,6 @@
 //! Earnings that an operator decides about: reviews of a task's time, and refunds.
 //!
-//! A program can work harder on one machine, so a difference in time proves nothing, and no rule refunds it.
+//! A program can work harder on one agent, so a difference in time proves nothing, and no rule refunds it.
 
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -9,7 +9,7 @@ use crate::world::World;
 use alloc::format;
 use forge_event::{AgentId, DurationMs, LeaseId, ReviewSettled, ShardId};
 
-/// An honest machine may be this many times slower than another.
+/// An honest agent may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
 /// It may also have to start a worker that the other has kept warm.
 const COLD_START_MAX: DurationMs = DurationMs(5_000);
@@ -21,23 +21,23 @@ const COLD_START_MAX: DurationMs = DurationMs(5_000);
 pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs) {
     let task = ShardId { job: lease.job, shard: lease.shard };
     let project = world.jobs[task.job].project();
-    let claims = world.scheduler.history(task.job, task.shard).claims.including_excused();
-    if claims.is_empty() || world.is_unlimited(project) {
+    let reports = world.scheduler.history(task.job, task.shard).reports.including_excused();
+    if reports.is_empty() || world.is_unlimited(project) {
         return;
     }
-    let copies = claims.iter().filter(|claim| claim.is_vote() && agreeing.contains(&claim.agent()));
-    let Some(copy_ran) = copies.map(|claim| claim.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
+    let copies = reports.iter().filter(|report| report.is_vote() && agreeing.contains(&report.agent()));
+    let Some(copy_ran) = copies.map(|report| report.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
     let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
-    // One machine's word must not freeze the pay of another.
+    // One agent's word must not freeze the pay of another.
     let is_corroborated = |agent| {
         let record = world.scheduler.track_records().get(task.job, agent);
         agreeing.len() > 1
-            || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.set_aside_count > 0)
+            || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.exclusion_count > 0)
     };
-    for claim in claims.iter().filter(|claim| claim.ran.0 > plausible_ms_max && is_corroborated(claim.agent())) {
-        let amount = world.ledger.holdback().held(claim.agent()).remove(&project).unwrap_or_default();
-        let review = Review { amount, task, ran: claim.ran, copy_ran };
-        world.ledger.holdback_mut().open_review(claim.agent(), project, review);
+    for report in reports.iter().filter(|report| report.ran.0 > plausible_ms_max && is_corroborated(report.agent())) {
+        let amount = world.ledger.holdback().held(report.agent()).remove(&project).unwrap_or_default();
+        let review = Review { amount, task, ran: report.ran, copy_ran };
+        world.ledger.holdback_mut().open_review(report.agent(), project, review);
     }
 }
 

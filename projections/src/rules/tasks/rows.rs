@@ -12,7 +12,7 @@ use crate::rules::base::payments::release_escrow;
 use crate::rules::base::retries::LAST_ATTEMPT;
 use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
-use crate::verification::{Claimed, Claims};
+use crate::verification::{OutcomeKind, ReportedOutcomes};
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -97,7 +97,7 @@ impl Finished {
         }
     }
 
-    /// Gives tasks with one outcome their row, has them run again, or holds them for a verdict.
+    /// Gives tasks with one outcome their row, has them run again, or has them wait for a verdict.
     fn record_part(
         &mut self,
         world: &mut World,
@@ -149,7 +149,7 @@ impl Finished {
         let is_allowed = match reason.ending().limit {
             limit @ AttemptLimit::Retries => {
                 let history = work.history(lease.shard);
-                history.count(limit) < world.jobs[lease.job].tasks()?.policy.retries && !history.claims.has_votes()
+                history.count(limit) < world.jobs[lease.job].tasks()?.policy.retries && !history.reports.has_votes()
             }
             // A task with no time left is not resumed. An honest agent would have reported a timeout instead of a
             // checkpoint.
@@ -178,25 +178,25 @@ impl Finished {
         let job = &world.jobs[lease.job];
         let mut agents = candidates_for(world, demand);
         let has_agents = match job.task_verification() {
-            Some(_) => verifiers::are_enough(world, job, agents),
+            Some(_) => verifiers::has_quorum(world, job, agents),
             None => agents.next().is_some(),
         };
         if has_pool || has_agents { Some(raised) } else { None }
     }
 
-    /// Gives a task more memory, unless one machine's word would then keep it from all the others.
+    /// Gives a task more memory, unless one agent's word would then keep it from all the others.
     fn raise_memory(world: &mut World, agent: AgentId, lease: LeaseId) {
         let LeaseId { job, shard: task, .. } = lease;
         let Some(raised) = Self::with_more_memory(world, lease) else { return };
         let is_large = |id: AgentId| world.scheduler.workers()[id].capacity.covers(raised);
         let others = Vec::from_iter(candidates(world, job, task).filter(|other| *other != agent));
         let is_only_large = is_large(agent) && !others.is_empty() && !others.into_iter().any(is_large);
-        let claims = world.scheduler.history(job, task).claims.including_excused();
-        if is_only_large && matches!(claims, [only] if only.attempt_count == 1) {
+        let reports = world.scheduler.history(job, task).reports.including_excused();
+        if is_only_large && matches!(reports, [only] if only.attempt_count == 1) {
             return;
         }
         amend_history(world, job, task, |history| history.raised = Some(raised));
-        outcomes::change(world, job, task, Claims::excuse_lack_of_memory);
+        outcomes::change(world, job, task, ReportedOutcomes::excuse_lack_of_memory);
     }
 
     /// Records the ended attempt of each task that `outcome` covers, starting with that of `first_lease`, and marks the
@@ -214,18 +214,18 @@ impl Finished {
         let LeaseId { job: id, attempt, .. } = first_lease;
         let rerun = Rerun { agent, attempt, reason, accepted: now.index };
         let is_shutting_down = world.agents[agent].session.is_none_or(|session| session.is_shutting_down);
-        let claimed = match reason {
-            RequeueReason::TaskFailed | RequeueReason::OutOfMemory => Claimed::Retried,
-            RequeueReason::Preempted if !is_shutting_down => Claimed::NoResult,
-            RequeueReason::Unbatched if outcome.verdict != TaskVerdict::Refused => Claimed::NoResult,
-            _ => Claimed::Excused,
+        let kind = match reason {
+            RequeueReason::TaskFailed | RequeueReason::OutOfMemory => OutcomeKind::Retried,
+            RequeueReason::Preempted if !is_shutting_down => OutcomeKind::NoResult,
+            RequeueReason::Unbatched if outcome.verdict != TaskVerdict::Refused => OutcomeKind::NoResult,
+            _ => OutcomeKind::Excused,
         };
         let ran = DurationMs(outcome.duration.0 / u64::from(outcome.count));
         for shard in first_lease.shard..first_lease.shard + outcome.count {
             let lease = LeaseId { shard, ..first_lease };
             let ended = ended_attempt(world, agent, lease, start, outcome, reason);
             let ended = interruptions::keep(world, ended);
-            outcomes::add_setback(world, ended, claimed, ran);
+            outcomes::add_failed_attempt(world, ended, kind, ran);
             if let Some(digest) = outcome.checkpoint {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, agent, (id, shard), saved, outcome.usage());
@@ -261,7 +261,7 @@ fn ended_attempt(
     }
 }
 
-/// Records the row and the usage of tasks whose program has run. `agreeing` has all machines with this result.
+/// Records the row and the usage of tasks whose program has run. `agreeing` has all agents with this result.
 pub(super) fn finish_with_result(
     world: &mut World,
     ended: &EndedAttempt,
@@ -311,7 +311,7 @@ pub(super) fn finish_with_result(
     finish(world, row);
 }
 
-/// Names the machines that have confirmed a row, and credits them with their agreement.
+/// Names the agents that have confirmed a row, and credits them with their agreement.
 fn confirm(world: &mut World, row: &mut TaskRow, agreeing: &[AgentId]) {
     row.confirmed_by = agreeing.iter().copied().filter(|agent| *agent != row.agent).collect();
     if row.has_succeeded {
@@ -419,7 +419,7 @@ pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
     let state = world.scheduler.work(e.job).map(|work| work.state(e.shards.0[0].first));
     let (agent, accepted) = match state {
         Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) => (agent, accepted),
-        Some(&ShardState::Held(agent)) => (agent, world.jobs[e.job].updated),
+        Some(&ShardState::Pending(agent)) => (agent, world.jobs[e.job].updated),
         _ => panic!("only a task whose result calls for it runs again"),
     };
     world.batch.because(accepted);

@@ -8,51 +8,53 @@ use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::{advance, fail};
 use crate::rules::base::retries::LAST_ATTEMPT;
 use crate::scheduler::ShardState;
-use crate::verification::Claim;
+use crate::verification::ReportedOutcome;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Abandonment, AgentId, Failure, JobId, RequeueReason, Runs, ShardIndex, ShardRequeued, TaskSettled};
 
-/// One batch looks at this many watched machines of the oldest jobs, plus a random sample of the same size.
+/// One batch looks at this many watched agents of the oldest jobs, plus a random sample of the same size.
 const WATCHED_SEEN_MAX: usize = 32;
 /// A task gets at most this many more votes than have to agree. An erratic program would otherwise run everywhere.
 const EXTRA_VOTES_MAX: usize = 3;
-/// A task's results are judged as they are once this many more machines have tried it without voting.
+/// A task's results are judged as they are once this many more agents have tried it without voting.
 const ABSTENTIONS_MAX: usize = 8;
 /// A job stops once this many tasks are disputed while none is confirmed.
 const FIRST_DISPUTES_MAX: u64 = 3;
 
-fn agents_of(votes: &[&Claim]) -> Vec<AgentId> {
+fn agents_of(votes: &[&ReportedOutcome]) -> Vec<AgentId> {
     votes.iter().map(|vote| vote.agent()).collect()
 }
 
 /// Returns the verdict on a task, or `None` if it has to run again.
-pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSettled> {
+pub(super) fn decide_verdict(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSettled> {
     let job = &world.jobs[id];
-    let camps = verifiers::camps(world, id, task);
-    let leading = camps.first()?;
+    let vote_groups = verifiers::vote_groups(world, id, task);
+    let leading = vote_groups.first()?;
     let undecided = TaskSettled { job: id, task, agreeing: Vec::new(), is_confirmed: false, outvoted: Vec::new() };
-    let successes_outside = |camp: &[&Claim]| {
-        let successes = camps.iter().flatten().filter(|vote| vote.is_success() && vote.claimed != camp[0].claimed);
+    let successes_outside = |group: &[&ReportedOutcome]| {
+        let successes = vote_groups.iter().flatten().filter(|vote| vote.is_success() && vote.kind != group[0].kind);
         Vec::from_iter(successes.map(|vote| vote.agent()))
     };
 
-    if let Some(winners) = camps.iter().find(|camp| verifiers::are_enough(world, job, agents_of(camp).into_iter())) {
+    if let Some(winners) =
+        vote_groups.iter().find(|group| verifiers::has_quorum(world, job, agents_of(group).into_iter()))
+    {
         let outvoted = successes_outside(winners);
-        // Machines that run out of time may only be slower.
+        // Agents that run out of time may only be slower.
         let have_timed_out = winners.iter().all(|vote| vote.is_failure() && Some(vote.ran) >= job.time_limit(task));
-        if !outvoted.is_empty() && (have_timed_out || would_lose_most_machines(world, (id, task), &outvoted)) {
+        if !outvoted.is_empty() && (have_timed_out || would_lose_most_agents(world, (id, task), &outvoted)) {
             return Some(undecided);
         }
         return Some(TaskSettled { agreeing: agents_of(winners), is_confirmed: true, outvoted, ..undecided });
     }
     let needs_confirmation = leading.iter().any(|vote| verifiers::must_be_confirmed(world, job, vote.agent()));
-    if can_ask_again(world, (id, task), &camps, needs_confirmation) {
+    if can_ask_again(world, (id, task), &vote_groups, needs_confirmation) {
         return None;
     }
 
     // Nobody else can be asked. The leading result stands unchecked, unless another one is as credible.
-    let is_tied = camps.get(1).is_some_and(|second| second.len() == leading.len());
+    let is_tied = vote_groups.get(1).is_some_and(|second| second.len() == leading.len());
     let is_doubtful_success = leading[0].is_success() && (is_tied || needs_confirmation);
     if is_doubtful_success || !successes_outside(leading).is_empty() {
         return Some(undecided);
@@ -60,34 +62,34 @@ pub(super) fn reach(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSe
     Some(TaskSettled { agreeing: agents_of(leading), ..undecided })
 }
 
-/// Returns whether a job would have outvoted most of its machines. Unless they could all be in league, its program is
+/// Returns whether a job would have outvoted most of its agents. Unless they could all be in league, its program is
 /// then at fault.
-fn would_lose_most_machines(world: &World, (id, task): (JobId, ShardIndex), outvoted: &[AgentId]) -> bool {
+fn would_lose_most_agents(world: &World, (id, task): (JobId, ShardIndex), outvoted: &[AgentId]) -> bool {
     let job = &world.jobs[id];
     let earlier = job.task_verification().into_iter().flat_map(|verification| &verification.outvoted);
     let lost = Vec::from_iter(earlier.chain(outvoted).copied());
     let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
-    remaining.take(lost.len()).count() < lost.len() && verifiers::are_enough(world, job, lost.into_iter())
+    remaining.take(lost.len()).count() < lost.len() && verifiers::has_quorum(world, job, lost.into_iter())
 }
 
-/// Returns whether a task can get another vote, or has to wait for a machine that could give one.
+/// Returns whether a task can get another vote, or has to wait for an agent that could give one.
 fn can_ask_again(
     world: &World,
     (id, task): (JobId, ShardIndex),
-    camps: &[Vec<&Claim>],
+    vote_groups: &[Vec<&ReportedOutcome>],
     needs_confirmation: bool,
 ) -> bool {
     let job = &world.jobs[id];
     let history = world.scheduler.history(id, task);
-    let abstention_count = history.claims.iter().filter(|claim| !claim.is_vote()).count();
-    let is_exhausted = camps.iter().flatten().count() >= job.agreeing_min() + EXTRA_VOTES_MAX
+    let abstention_count = history.reports.iter().filter(|report| !report.is_vote()).count();
+    let is_exhausted = vote_groups.iter().flatten().count() >= job.agreeing_min() + EXTRA_VOTES_MAX
         || abstention_count >= ABSTENTIONS_MAX
         || history.setbacks.have_too_many_vanished()
         || history.last_attempt >= LAST_ATTEMPT;
     if is_exhausted {
         return false;
     }
-    if verifiers::of(world, id, task).next().is_some() {
+    if verifiers::available(world, id, task).next().is_some() {
         return true;
     }
     let demand = job.demand(task);
@@ -95,9 +97,9 @@ fn can_ask_again(
         world.pools_for(&demand).any(|pool| pool.is_live() && verifiers::welcomes(world, id, task, pool.provider));
     let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return false };
     let has_checked_nothing = counts.confirmed + counts.empty + counts.disputed == 0;
-    let was_refused =
-        !history.setbacks.crashed.is_empty() || history.claims.iter().any(|claim| verifiers::has_given_up(job, claim));
-    camps.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
+    let was_refused = !history.setbacks.crashed.is_empty()
+        || history.reports.iter().any(|report| verifiers::has_given_up(job, report));
+    vote_groups.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
 }
 
 /// Settles the tasks whose verdicts are due.
@@ -110,23 +112,23 @@ pub fn settle(d: &mut Decider<'_>) {
     let index_before_search = d.world.batch.index;
     for (job, agent) in watched(d) {
         d.working_on(job);
-        settle_claims_of(d, job, agent);
+        settle_reports_of(d, job, agent);
     }
-    // One machine's verdicts can make those of another due.
+    // One agent's verdicts can make those of another due.
     d.defer_if(d.world.batch.index != index_before_search);
 }
 
-/// Returns the machines with unsettled claims, or that are set aside, which this batch looks at.
+/// Returns the agents with unsettled reports, or that are excluded, which this batch looks at.
 pub(super) fn watched(d: &Decider<'_>) -> Vec<(JobId, AgentId)> {
     d.sample(WATCHED_SEEN_MAX, |count, random| d.world.scheduler.track_records().sample(count, random))
 }
 
-fn is_held(world: &World, job: JobId, task: ShardIndex) -> bool {
-    world.scheduler.work(job).is_some_and(|work| matches!(work.state(task), ShardState::Held(_)))
+fn is_pending(world: &World, job: JobId, task: ShardIndex) -> bool {
+    world.scheduler.work(job).is_some_and(|work| matches!(work.state(task), ShardState::Pending(_)))
 }
 
-/// Settles a machine's oldest claims, as far as they wait for nobody.
-fn settle_claims_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
+/// Settles an agent's oldest reports, as far as they wait for nobody.
+fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
     let is_believed =
         d.world.jobs[job].task_verification().is_none() && !d.world.scheduler.track_records().stands_out(job, agent, 0);
     let unsettled = d.world.scheduler.track_records().unsettled(job, agent).to_vec();
@@ -135,35 +137,35 @@ fn settle_claims_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
         if is_believed && !is_oldest || d.is_full() {
             return;
         }
-        let is_held = is_held(&d.world, job, task);
-        if is_held && is_believed {
+        let is_pending = is_pending(&d.world, job, task);
+        if is_pending && is_believed {
             d.emit(TaskSettled { job, task, agreeing: alloc::vec![agent], is_confirmed: false, outvoted: Vec::new() });
-        } else if is_held || is_oldest {
+        } else if is_pending || is_oldest {
             settle_or_repeat(d, job, task);
         }
     }
 }
 
-/// Settles a task that is held or queued if it has a verdict, and otherwise makes sure that it is queued.
+/// Settles a task that is pending or queued if it has a verdict, and otherwise makes sure that it is queued.
 fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
-    let is_held = is_held(&d.world, job, task);
+    let is_pending = is_pending(&d.world, job, task);
     let is_queued = d.world.scheduler.work(job).is_some_and(|work| work.wait(task).is_some());
-    if !(is_held || is_queued) || d.is_full() {
+    if !(is_pending || is_queued) || d.is_full() {
         return;
     }
-    if let Some(verdict) = reach(&d.world, job, task) {
+    if let Some(verdict) = decide_verdict(&d.world, job, task) {
         let is_undecided = verdict.agreeing.is_empty();
         d.emit(verdict);
         if is_undecided {
             stop_if_hopeless(d, job, task);
         }
-    } else if is_held {
-        let last = d.world.scheduler.history(job, task).claims.iter().next_back().expect("a held task has a vote");
+    } else if is_pending {
+        let last = d.world.scheduler.history(job, task).reports.iter().next_back().expect("a pending task has a vote");
         let reason = if last.is_success() { RequeueReason::Compared } else { RequeueReason::Probed };
         let attempt = last.ended.lease.attempt;
         d.emit(ShardRequeued { job, shards: Runs::one(task), reason, attempt });
     } else {
-        for until in verifiers::of(&d.world, job, task).map_while(|(_, until)| until) {
+        for until in verifiers::available(&d.world, job, task).map_while(|(_, until)| until) {
             d.wake_at(until);
         }
     }
@@ -185,20 +187,20 @@ fn stop_if_hopeless(d: &mut Decider<'_>, id: JobId, task: ShardIndex) {
 
 /// Gives a task the row that its verdict calls for.
 pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
-    let claims = world.scheduler.history(e.job, e.task).claims.clone();
-    for claim in claims.iter() {
-        world.batch.because(claim.ended.recorded);
+    let reports = world.scheduler.history(e.job, e.task).reports.clone();
+    for report in reports.iter() {
+        world.batch.because(report.ended.recorded);
     }
-    if !is_held(world, e.job, e.task) {
+    if !is_pending(world, e.job, e.task) {
         advance(world, e.job, Progress::Settled { were_started: true }, 1);
     }
-    let is_disputed = verifiers::camps(world, e.job, e.task).len() > 1;
+    let is_disputed = verifiers::vote_groups(world, e.job, e.task).len() > 1;
     // Rows are recalled first, because this task's row may complete the job.
     if world.jobs[e.job].task_verification().is_some() {
         consequences::of_comparison(world, e, is_disputed);
     }
-    let Some(winner) = e.agreeing.last().and_then(|agent| claims.of(*agent)) else {
-        let last = claims.iter().next_back().expect("a settled task has a vote");
+    let Some(winner) = e.agreeing.last().and_then(|agent| reports.of(*agent)) else {
+        let last = reports.iter().next_back().expect("a settled task has a vote");
         let cause = if is_disputed { Abandonment::Disputed } else { Abandonment::Unconfirmed };
         return rows::abandon(world, last.agent(), last.ended.lease, cause);
     };

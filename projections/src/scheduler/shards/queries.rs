@@ -21,7 +21,7 @@ impl JobWork {
     /// Returns whether a shard has an accepted result or needs none.
     pub fn is_accepted(&self, shard: ShardIndex) -> bool {
         self.done.contains(shard)
-            || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Held(_)))
+            || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Pending(_)))
     }
 
     /// Returns whether a shard has had an attempt, and is still waiting for a result. A spot check can end in any state.

@@ -35,7 +35,7 @@ impl PaymentRules {
         if let Some(id) = event.job() {
             let job = &world.jobs[id];
             let price = self.prices.entry(id).or_default();
-            *price = job.hold.map_or(0, |hold| hold.amount.0).max(*price);
+            *price = job.funding.map_or(0, |hold| hold.amount.0).max(*price);
             assert!(job.charged <= *price, "{id} was charged {}, but its price is {price}", job.charged);
         }
     }

@@ -22,7 +22,7 @@ pub fn consent(hub: &Hub, project: ProjectId, provider: ProviderId, is_allowed: 
 /// Checks that every running task has the consent of both sides, and that no job holds more than its limit.
 pub fn check(world: &World) {
     for (id, job) in world.jobs.iter().filter(|(_, job)| job.ended.is_none()) {
-        let (Some(_), Some(hold)) = (job.tasks(), job.hold) else { continue };
+        let (Some(_), Some(hold)) = (job.tasks(), job.funding) else { continue };
         let grants = || world.scheduler.leases().of_job(id);
         for (agent, grant) in grants() {
             let refusal = world.scheduler.workers().refusal(agent, &job.demand(0));

@@ -343,11 +343,11 @@ impl Driver {
             assert_eq!(with_lease.map(|(shard, _)| shard).collect::<BTreeSet<_>>(), leased, "leased shards of {id}");
             let records = world.scheduler.track_records();
             for (task, state) in states.clone() {
-                if let ShardState::Held(agent) = *state {
+                if let ShardState::Pending(agent) = *state {
                     assert!(records.unsettled(id, agent).contains(&task), "{id}.{task} is held, but not unsettled");
                 }
             }
-            let accepted = states.filter(|(_, state)| matches!(state, ShardState::Done | ShardState::Held(_)));
+            let accepted = states.filter(|(_, state)| matches!(state, ShardState::Done | ShardState::Pending(_)));
             assert_eq!(accepted.count() as u64, job.accepted_count, "accepted shards of {id}");
             assert!(
                 !job.is_complete() || world.aggregation.partial_shards().of_job(id).next().is_none(),

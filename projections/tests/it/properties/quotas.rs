@@ -301,7 +301,7 @@ fn daily_credit_quota_is_enforced() {
         hub.run_effect(job).unwrap();
         job
     };
-    let is_admitted = |hub: &Hub, job| hub.leader.world.jobs.get(job).unwrap().hold.is_some();
+    let is_admitted = |hub: &Hub, job| hub.leader.world.jobs.get(job).unwrap().funding.is_some();
     let first = submit(&mut hub, false);
     let second = submit(&mut hub, true);
     assert_eq!((is_admitted(&hub, first), is_admitted(&hub, second)), (true, false));
@@ -342,7 +342,7 @@ fn job_waits_for_the_credits_of_a_quota_unless_it_could_never_fit() {
         assert_eq!(hub.leader.world.jobs[too_large].error.as_ref().unwrap().code(), FailureCode::QuotaExceeded);
         assert_eq!(Explainer(&hub.leader.world).job(second, false).unwrap().reason, Reason::WaitingForCredits);
         hub.batch(vec![hub.api_fact(JobCancelRequested { job: first, reason: None })]).unwrap();
-        assert!(hub.leader.world.jobs[second].hold.is_some(), "{quota:?}");
+        assert!(hub.leader.world.jobs[second].funding.is_some(), "{quota:?}");
 
         assert_eq!(hub.leader.world.jobs[third].ended, None);
         set_quota(&mut hub, project, Quota { credits: Some(Credits(1)), ..Quota::default() });

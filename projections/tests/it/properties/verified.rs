@@ -58,7 +58,7 @@ fn compared_result_with_a_surplus_failure_is_rejected() {
         let mut failures = fake::task_result(TaskVerdict::Failed, 1000);
         failures.push(reported_count);
         hub.deliver(agent, lease, failures);
-        assert_eq!(hub.follower.scheduler.history(job, 0).claims.has_votes(), is_accepted);
+        assert_eq!(hub.follower.scheduler.history(job, 0).reports.has_votes(), is_accepted);
     }
 }
 

@@ -12,15 +12,15 @@ const UNUSED: Lanes = [0.0; LANES];
 
 /// A program and its stack.
 #[derive(Debug)]
-pub struct Machine {
+pub struct Evaluator {
     program: Program,
     stack: Vec<Lanes>,
 }
 
-impl Machine {
+impl Evaluator {
     /// Returns a machine whose stack is deep enough for `program`.
-    pub fn new(program: Program) -> Machine {
-        Machine { stack: vec![[0.0; LANES]; program.stack()], program }
+    pub fn new(program: Program) -> Evaluator {
+        Evaluator { stack: vec![[0.0; LANES]; program.stack()], program }
     }
 
     /// Evaluates a batch of up to [`LANES`] samples. `inputs` holds the values of each of the program's variables.

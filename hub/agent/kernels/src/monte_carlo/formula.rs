@@ -5,7 +5,7 @@
 
 use super::draws::Draws;
 use super::evaluator::{Engine, LANES, Lanes};
-use super::expression::Machine;
+use super::expression::Evaluator;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::Variable;
@@ -21,7 +21,7 @@ pub struct Formula {
     lower: Vec<f64>,
     upper: Vec<f64>,
     volume: f64,
-    machine: Machine,
+    evaluator: Evaluator,
 }
 
 impl Formula {
@@ -35,7 +35,7 @@ impl Formula {
         let variables = program.variables().to_vec();
         let inputs = vec![[0.0; LANES]; variables.len()];
         let volume = volume(&lower, &upper);
-        Some(Formula { variables, inputs, lower, upper, volume, machine: Machine::new(program) })
+        Some(Formula { variables, inputs, lower, upper, volume, evaluator: Evaluator::new(program) })
     }
 }
 
@@ -54,7 +54,7 @@ impl Engine for Formula {
                 }
             }
         }
-        self.machine.run(draws.simd, &self.inputs, values);
+        self.evaluator.run(draws.simd, &self.inputs, values);
 
         // Scale an integrand by the volume of its domain. A plain expression has no bounds, and a volume of 1.
         for value in values {

@@ -18,7 +18,7 @@ pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Where an inventory looks for GPUs.
 #[derive(Debug, Default)]
-pub struct Machine {
+pub struct GpuSources {
     /// The folder that contains `dev` and `proc`.
     pub root: PathBuf,
     /// The agent's `PATH`.
@@ -46,16 +46,16 @@ pub(super) struct Gpu {
     pub is_partitioned: bool,
 }
 
-impl Machine {
+impl GpuSources {
     /// Returns the machine as this process sees it.
-    pub fn this() -> Machine {
+    pub fn this() -> GpuSources {
         let is_token = |word: &[u8]| word == b"--token" || word.starts_with(b"--token=");
         let visible = match std::env::var(super::VARIABLE) {
             // Slurm does not set the variable for a job without GPUs. The node's GPUs then belong to other jobs.
             Err(_) if crate::machine::Allocation::this().is_some() => Some(String::new()),
             value => value.ok(),
         };
-        Machine {
+        GpuSources {
             root: "/".into(),
             search_path: std::env::var("PATH").unwrap_or_default(),
             library_path: std::env::var("LD_LIBRARY_PATH").unwrap_or_default(),

@@ -9,7 +9,7 @@ mod selection;
 mod self_test;
 
 pub(crate) use access::{Assigned, DRIVER_MOUNT, READABLE, VARIABLE, driver_files, share_variables};
-pub use driver::Machine;
+pub use driver::GpuSources;
 
 use crate::machine::Finding;
 use crate::runner::{Isolation, Sandbox};
@@ -31,7 +31,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The GPUs of one agent. It is empty until its first [refresh](Inventory::refresh), and the default one stays empty.
 #[derive(Debug, Default)]
 pub struct Inventory {
-    machine: Option<Machine>,
+    machine: Option<GpuSources>,
     declared: Option<String>,
     /// The offered GPUs, by number. Tasks read this, so it is never locked during a probe.
     offered: Mutex<Vec<Gpu>>,
@@ -56,13 +56,13 @@ struct Probe {
 impl Inventory {
     /// Returns the inventory of all GPUs that this process can use.
     pub fn detected() -> Inventory {
-        Inventory::new(Machine::this(), None)
+        Inventory::new(GpuSources::this(), None)
     }
 
     /// Returns the inventory of a machine whose owner may have `declared` GPUs, as in `a100:4:80GiB`.
     ///
     /// A declaration selects from what the driver has. Without NVIDIA's driver, it is taken on trust.
-    pub fn new(machine: Machine, declared: Option<String>) -> Inventory {
+    pub fn new(machine: GpuSources, declared: Option<String>) -> Inventory {
         Inventory { machine: Some(machine), declared, ..Inventory::default() }
     }
 
@@ -149,7 +149,7 @@ impl Inventory {
     }
 
     /// Returns the machine's GPUs, from which the offered ones are selected.
-    fn installed(&self, machine: &Machine, probe: &mut Probe, findings: &mut Vec<Finding>) -> Vec<Gpu> {
+    fn installed(&self, machine: &GpuSources, probe: &mut Probe, findings: &mut Vec<Finding>) -> Vec<Gpu> {
         if !probe.has_had_driver {
             let Some(declared) = self.declared() else { return Vec::new() };
             findings.push(Finding::warning(

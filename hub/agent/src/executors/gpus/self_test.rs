@@ -1,6 +1,6 @@
 //! Initializes CUDA as a task would. A working `nvidia-smi` proves nothing, because it needs far less than CUDA does.
 
-use super::driver::{Gpu, Machine, TIME_MAX};
+use super::driver::{Gpu, GpuSources, TIME_MAX};
 use super::{Assigned, READABLE, VARIABLE};
 use crate::machine::Finding;
 use crate::machine::tool::{self, ToolError};
@@ -84,7 +84,7 @@ impl From<Verdict> for Finding {
 
 /// Tries `gpus`, which must not be empty. The run outside the sandbox comes first, because after a boot it creates
 /// `/dev/nvidia-uvm`, which a task cannot do.
-pub fn run(machine: &Machine, gpus: &[Gpu], sandbox: Option<&Sandbox>, scratch: &Path) -> Verdict {
+pub fn run(machine: &GpuSources, gpus: &[Gpu], sandbox: Option<&Sandbox>, scratch: &Path) -> Verdict {
     // The system's interpreter is the one most likely to run in the sandbox.
     let Some(python) = on_path("python3", &machine.search_path).min_by_key(|path| !path.starts_with("/usr/bin")) else {
         return Verdict::Skipped("python3 is not on the PATH".into());
@@ -105,7 +105,7 @@ pub fn run(machine: &Machine, gpus: &[Gpu], sandbox: Option<&Sandbox>, scratch: 
     })
 }
 
-fn variables(machine: &Machine, gpus: &Assigned, isolation: Isolation) -> Vec<(String, String)> {
+fn variables(machine: &GpuSources, gpus: &Assigned, isolation: Isolation) -> Vec<(String, String)> {
     vec![
         ("PATH".into(), machine.search_path.clone()),
         ("LD_LIBRARY_PATH".into(), machine.library_path.clone()),
@@ -115,7 +115,7 @@ fn variables(machine: &Machine, gpus: &Assigned, isolation: Isolation) -> Vec<(S
 
 /// Runs the self-test in the sandbox, with the access that a task with these GPUs would have.
 fn run_inside(
-    machine: &Machine,
+    machine: &GpuSources,
     python: PathBuf,
     gpus: &Assigned,
     sandbox: &Sandbox,

@@ -1,7 +1,7 @@
 //! Tests the inventory and its tasks on pretended GPUs: a folder with the driver's files, `nvidia-smi` and `libcuda`.
 
 use super::job::{Job, confining, script, with_namespaces};
-use forge_agent::executors::gpus::{Inventory, Machine};
+use forge_agent::executors::gpus::{GpuSources, Inventory};
 use forge_agent::host::Stop;
 use forge_agent::runner::{Isolation, Sandbox, SandboxPolicy};
 use forge_event::{FailureCode, GpuSet};
@@ -23,14 +23,14 @@ impl Rig {
         Rig::configured(gpus, None, |_| {})
     }
 
-    fn configured(gpus: &[&str], declared: Option<&str>, configure: impl Fn(&mut Machine)) -> Rig {
+    fn configured(gpus: &[&str], declared: Option<&str>, configure: impl Fn(&mut GpuSources)) -> Rig {
         let root = tempfile::tempdir().expect("create a directory");
         let path = root.path().display();
-        let mut machine = Machine {
+        let mut machine = GpuSources {
             root: root.path().into(),
             search_path: format!("{path}/bin"),
             library_path: format!("{path}/lib"),
-            ..Machine::default()
+            ..GpuSources::default()
         };
         configure(&mut machine);
         let rig = Rig { root, inventory: Inventory::new(machine, declared.map(String::from)).into() };

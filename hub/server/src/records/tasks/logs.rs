@@ -80,7 +80,7 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
         task,
         running: running.filter(|running| has_logs(running.lease)),
         is_closed: record.ended.is_some(),
-        is_provisional: world.scheduler.history(job, task).claims.has_votes(),
+        is_provisional: world.scheduler.history(job, task).reports.has_votes(),
         is_replaceable: record.withholds_results() && record.ended.is_none(),
         outvoted: record.task_verification().map(|verification| verification.outvoted.clone()),
     })

@@ -5,10 +5,10 @@ use forge_adapters::Registry;
 use forge_event::NodeInvited;
 
 /// Returns a machine with an invite in flight, and a retry that conflicts with it.
-fn with_retry() -> Machine<&'static str> {
+fn with_retry() -> BatchBuilder<&'static str> {
     let now = Clocks::steady(Timestamp(1));
     let invite = NodeInvited { token_digest: Digest::of(b"token"), expires_at: Timestamp(1000) };
-    let mut machine = Machine::new(World::default());
+    let mut machine = BatchBuilder::new(World::default());
     for token in ["first", "retry"] {
         machine.submit(Command::Fact(invite.clone().into()), token, now, || [0; 32], &Registry);
         machine.close_batch(now, || [0; 32], &Registry);

@@ -186,7 +186,7 @@ async fn bug_that_many_jobs_trigger_suspends_its_step_until_it_is_fixed() {
     fact(node.hub(), by(None, "cancel"), cancel).await.expect("writes still work");
     node.adapters.set_broken(false);
     tokio::time::advance(Duration::from_millis(SUSPENSION.0)).await;
-    until(node.hub(), |world| world.jobs[jobs[1]].hold).await;
+    until(node.hub(), |world| world.jobs[jobs[1]].funding).await;
     assert_eq!(node.hub().rules_health().state, RulesState::Contained);
     node.assert_replay_agrees();
 }

@@ -137,7 +137,9 @@ fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -
     let detail = match limit {
         // Compare the new limit with the charges as well as with the reservation, because the reservation no longer
         // includes what the job paid for discarded stages.
-        JobLimit::MaxCredits if job.hold.is_some_and(|hold| hold.amount.0 > amount) || job.charged > amount => {
+        JobLimit::MaxCredits
+            if job.funding.is_some_and(|funding| funding.amount.0 > amount) || job.charged > amount =>
+        {
             "is less than the credits already reserved for the job"
         }
         JobLimit::Deadline if amount <= u128::from(at.since(job.created_at).0) => {

@@ -102,7 +102,7 @@ pub fn fund_waiting(d: &mut Decider<'_>) {
 
 /// Reserves credits for a job, and admits the job if this is its first reservation.
 fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
-    let is_new = d.world.jobs[job].hold.is_none();
+    let is_new = d.world.jobs[job].funding.is_none();
     d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
     if is_new {
         d.emit(JobAdmitted { job, reserved: amount });

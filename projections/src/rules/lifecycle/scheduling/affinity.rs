@@ -32,7 +32,7 @@ impl FreedCpus {
 
     /// Removes and returns a job whose warm workers on `agent` let it go ahead of the job that is `first` in line, with
     /// the most leases that it may get.
-    pub fn claim(&mut self, world: &World, agent: AgentId, first: JobId) -> Option<(JobId, u64)> {
+    pub fn take_job(&mut self, world: &World, agent: AgentId, first: JobId) -> Option<(JobId, u64)> {
         let freed = self.0.get_mut(&agent)?;
         let is_alone = freed.len() == 1;
         let (&job, count) =

@@ -48,7 +48,7 @@ pub(super) fn of_retry(
         } else if world.elapsed() < avoids_until && setbacks.failed_by.contains(&agent) {
             Some(Objection::AvoidedUntil(world.clocks().date_of(avoids_until)))
         } else if !may_test_crash(agent) {
-            Some(Objection::NoWitness)
+            Some(Objection::CrashWouldNotCount)
         } else if is_stalling(agent) {
             Some(Objection::Stalling)
         } else {

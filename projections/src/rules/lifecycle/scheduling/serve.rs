@@ -21,14 +21,14 @@ use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs}
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
-/// A pass leaves a job's other retries once this many that await a second opinion have found no agent. Each of them
+/// A pass leaves a job's other retries once this many that await a verdict have found no agent. Each of them
 /// costs a search, and they wait for the same few agents.
-const UNPLACED_COPIES_MAX: u32 = 64;
+const UNPLACED_CHECKS_MAX: u32 = 64;
 
 /// What one pass over the queue has learned about one shape (a demand without its size). Agents only get fuller during
 /// a pass, so this stays valid.
 #[derive(Default)]
-struct Lane {
+struct SearchState {
     /// The shard sizes for which an agent may still be found.
     room: Room,
     /// The sizes of the shards that did not fit in this pass, and for which agents are now being kept free.
@@ -41,7 +41,7 @@ struct Lane {
     miss_counts: BTreeMap<JobId, u32>,
 }
 
-impl Lane {
+impl SearchState {
     /// Returns where the search within a part of a job goes on.
     fn start_of(&self, job: JobId, part: Part) -> Position {
         self.resume_at.get(&(job, part)).copied().unwrap_or_default()
@@ -92,18 +92,18 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
     let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
     // A heap of the servable shapes, each keyed by a lower bound on the queue position of its next entry.
     let mut shape_heap: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
-    // A lane records how far this pass has searched one shape, and what room is left for it.
-    let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
+    // A search state records how far this pass has searched one shape, and what room is left for it.
+    let mut searches: BTreeMap<Shape, SearchState> = BTreeMap::new();
     let mut freed = FreedCpus::new(&d.world, d.decisions());
     while let Some(Reverse((_, shape))) = shape_heap.pop()
         && d.world.scheduler.workers().any_ready()
     {
-        let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
-        if lane.room.is_empty() {
+        let search = searches.entry(shape).or_insert(SearchState { room: Room::UNLIMITED, ..SearchState::default() });
+        if search.room.is_empty() {
             continue;
         }
 
-        let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &lane.passed) else { continue };
+        let Some(next) = d.world.scheduler.queue().first(shape, &search.room, &search.passed) else { continue };
         // The key was only a lower bound. Put the shape back at its true position, and serve it only if it is still
         // first.
         let is_first = shape_heap.peek().is_none_or(|Reverse((other_bound, _))| next <= *other_bound);
@@ -117,7 +117,7 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
 
         let Place { job, part, .. } = next;
         d.working_on(job);
-        let offer = offer(d, lane, job, part);
+        let offer = offer(d, search, job, part);
         let affinity_offer = match offer {
             Offer::Leases { agent, .. } if scope == Scope::Everything => offer_freed_cpus(d, &mut freed, agent, job),
             _ => None,
@@ -134,35 +134,36 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
                 if let Some(new_shape) =
                     d.world.scheduler.queue().shapes_of(job).last().filter(|new_shape| Some(*new_shape) != last_shape)
                 {
-                    lanes.remove(&new_shape);
+                    searches.remove(&new_shape);
                     shape_heap.push(Reverse((Place::default(), new_shape)));
                 }
             }
             Offer::Withhold { agents, size, resume_at } => {
                 if !agents.is_empty() {
-                    lane.blocked.push(size);
+                    search.blocked.push(size);
                 }
                 d.withheld.extend(agents);
-                *lane.miss_counts.entry(job).or_default() += 1;
+                *search.miss_counts.entry(job).or_default() += 1;
                 match resume_at {
-                    Some(position) => drop(lane.resume_at.insert((job, part), position)),
-                    None => lane.passed.add(next),
+                    Some(position) => drop(search.resume_at.insert((job, part), position)),
+                    None => search.passed.add(next),
                 }
                 let scheduler = &d.world.scheduler;
-                lane.room = scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &lane.blocked);
+                search.room =
+                    scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &search.blocked);
             }
-            Offer::Nothing => lane.passed.add(next),
+            Offer::Nothing => search.passed.add(next),
         }
     }
     true
 }
 
 /// Works out what one entry of the queue gets, within the limits of its job and of the batch.
-fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
+fn offer(d: &Decider<'_>, search: &SearchState, job: JobId, part: Part) -> Offer {
     match (assignable_count(d, job), part) {
         (0, _) => Offer::Nothing,
-        (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max, |_| true),
-        (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
+        (count_max, Part::Untouched) => offer_untouched(d, search, job, count_max, |_| true),
+        (count_max, Part::Retries { .. }) => offer_retries(d, search, job, part, count_max),
     }
 }
 
@@ -180,11 +181,11 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
 
 /// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
-    while let Some((job, count)) = freed.claim(&d.world, agent, first) {
-        let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
+    while let Some((job, count)) = freed.take_job(&d.world, agent, first) {
+        let search = SearchState { room: Room::UNLIMITED, ..SearchState::default() };
         let count_max = count.min(assignable_count(d, job));
         if count_max > 0
-            && let offer @ Offer::Leases { .. } = offer_untouched(d, &lane, job, count_max, |id| id == agent)
+            && let offer @ Offer::Leases { .. } = offer_untouched(d, &search, job, count_max, |id| id == agent)
         {
             return Some((job, offer));
         }
@@ -195,7 +196,7 @@ fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, firs
 /// Finds an agent for up to `count_max` leases of a job's next untouched shards.
 fn offer_untouched(
     d: &Decider<'_>,
-    lane: &Lane,
+    search: &SearchState,
     id: JobId,
     count_max: u64,
     is_wanted: impl Fn(AgentId) -> bool,
@@ -203,14 +204,14 @@ fn offer_untouched(
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
-    let (_, from) = lane.start_of(id, Part::Untouched);
-    let Some(run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
+    let (_, from) = search.start_of(id, Part::Untouched);
+    let Some(run) = work.untouched().first_fitting(from, &search.room) else { return Offer::Nothing };
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
     let Some((agent, room)) = place(d, (id, first), demand, is_wanted) else {
         let is_eligible = suits_job(d, (id, first), demand);
-        let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, is_eligible);
+        let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &search.blocked, is_eligible);
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
@@ -220,7 +221,8 @@ fn offer_untouched(
     let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
     let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
-    // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could have.
+    // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could
+    // have.
     let idle_count = u64::from(world.scheduler.workers()[agent].idle_count_for(demand));
     let room = room.min(idle_count.max(even_share(world, demand, world.scheduler.start_room(job))));
     let lease_count =
@@ -236,12 +238,12 @@ fn offer_untouched(
 }
 
 /// Finds an agent for the next retry of a part, and for up to `count_max - 1` others that are just like it.
-fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max: u64) -> Offer {
+fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, count_max: u64) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
-    let from = lane.start_of(id, part);
-    let mut retries = work.retries(part, from, &lane.room).peekable();
+    let from = search.start_of(id, part);
+    let mut retries = work.retries(part, from, &search.room).peekable();
     let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
     let demand = &*work.demand(job, first);
     let stay_min = work.history(first).stay_min;
@@ -256,9 +258,9 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let claims =
-            Vec::from_iter(history.claims.iter().map(|claim| (claim.agent(), claim.claimed, claim.attempt_count)));
-        let agents = (avoids_until, history.preferred_agent, claims);
+        let reports =
+            Vec::from_iter(history.reports.iter().map(|report| (report.agent(), report.kind, report.attempt_count)));
+        let agents = (avoids_until, history.preferred_agent, reports);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_key = assignment_key(first);
@@ -278,16 +280,16 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
-    if work.history(first).claims.has_votes() && lane.miss_counts.get(&id) >= Some(&UNPLACED_COPIES_MAX) {
+    if work.history(first).reports.has_votes() && search.miss_counts.get(&id) >= Some(&UNPLACED_CHECKS_MAX) {
         return Offer::Nothing;
     }
     let suits_job = suits_job(d, (id, first), demand);
     let is_eligible = |agent| may_retry(agent) && suits_job(agent);
-    let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
+    let agents = agents_to_withhold(d, demand, work.requeued_count(), &search.blocked, is_eligible);
     // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
     // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are
     // like this one explicitly.
-    let skips_all_alike = agents.is_empty() && !lane.resume_at.is_empty();
+    let skips_all_alike = agents.is_empty() && !search.resume_at.is_empty();
     let last = if skips_all_alike { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
 }

@@ -4,7 +4,7 @@ use forge_adapters::monte_carlo::expr::{DEPTH_MAX, ExprFault, Names, OPS_MAX, Pr
 use forge_event::FailureCode;
 use forge_kernels::math::{self, Simd};
 use forge_kernels::monte_carlo::evaluator::LANES;
-use forge_kernels::monte_carlo::expression::Machine;
+use forge_kernels::monte_carlo::expression::Evaluator;
 use forge_kernels::monte_carlo::functions::{self, tanh};
 use proptest::prelude::*;
 
@@ -45,7 +45,7 @@ fn value(text: &str) -> f64 {
     };
     let inputs: Vec<[f64; LANES]> = program.variables().iter().map(|v| [number(v); LANES]).collect();
     let mut values = [0.0; 3];
-    Machine::new(program).run(Simd::detect(), &inputs, &mut values);
+    Evaluator::new(program).run(Simd::detect(), &inputs, &mut values);
     assert!(values.iter().all(|v| v.to_bits() == values[0].to_bits()), "lanes differ: {text}");
     values[0]
 }
