@@ -1,12 +1,45 @@
-//! Detects a node whose storage was rolled back, for example to a snapshot of its virtual machine.
+//! The rollback detector ([`Witness`]): keeps a node that has lost acknowledged log entries out of elections.
 //!
-//! Such a node has forgotten entries that it acknowledged, and perhaps a vote, so it could help to elect a leader that
-//! lacks committed entries. It cannot tell by itself. Every node therefore remembers how much of the committed log each
-//! voter has held, and says so in appends and vote requests. A node that holds less is *repairing*: it accepts
-//! entries, but neither votes nor campaigns until it has caught up with a leader.
+//! Raft assumes that a node never forgets an entry that it has acknowledged, or a vote. A node that is restored from a
+//! snapshot of its virtual machine breaks that assumption, and could help to elect a leader that lacks committed
+//! entries. The node cannot notice by itself, because its files are intact and any marker was rolled back with them.
+//! Its peers have to remember for it.
 //!
-//! Two voters need no witness. The other one has every committed entry, and Raft lets only the longer log win.
-//! Abstaining would leave both without a leader.
+//! Every 100 ms, the leader notes each voter's *stored count*: the number of committed entries that the voter has
+//! stored. It sends the table of these counts ([`Held`]) with every heartbeat, and every node saves the table within
+//! about a second. A node whose log is shorter than its stored count is *repairing*. A repairing node accepts entries
+//! and snapshots, but neither votes nor campaigns. A node finds out that it was rolled back in one of three ways:
+//!
+//! * A leader sends it the table.
+//! * A candidate asks for its vote. The request includes the recipient's stored count.
+//! * It campaigns, and a voter refuses because the candidate's log is shorter than the candidate's stored count.
+//!
+//! The repair ends when the node passes a read barrier, that is, when it has applied everything that a leader with a
+//! majority had committed at the time of asking. Merely reaching the stored count is not enough, because that count is
+//! only a lower bound, and the node may also have forgotten a vote.
+//!
+//! # Example
+//!
+//! A leads B and C, and has committed 120 entries with B's help. C's disk is slow, so C has only 100 entries, but
+//! heartbeats have told C the counts: A 120, B 120, C 100. Now A goes down, and B is restored to a copy with 90
+//! entries.
+//!
+//! In plain Raft, B would vote for C, whose log is longer, and the last 20 committed entries would be lost. Here, C's
+//! request tells B that B once stored 120 entries, so B starts repairing and does not vote. C is merely behind, and is
+//! not repairing, but cannot win alone. The cluster has no leader until A returns and wins with C's vote. A then sends
+//! B the missing entries, B passes a read barrier, and B votes again.
+//!
+//! # Invariants and limits
+//!
+//! * A voter's stored count never decreases while the voter is in the table. The leader's table decides who is listed.
+//! * The repairing flag is saved with the table, so a repair continues after a restart. A missing or corrupt file
+//!   counts as an empty table, which the next leader fills again.
+//! * Detection needs a peer that knows a count above the rolled-back log's length. Had C been cut off since entry 80, C
+//!   would have elected B, and 30 committed entries would be lost. A rollback that loses only a vote or uncommitted
+//!   entries also goes unnoticed.
+//! * Nothing is checked with one or two voters. Of two voters, the other one has every committed entry, and Raft lets
+//!   only the longer log win. Abstaining would leave both without a leader.
+//! * If a majority is repairing or lost, no leader can be elected. Recovery (`make_sole_voter`) then deletes the table.
 
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::Files;

@@ -1,6 +1,52 @@
-//! Archives batches so that they can be purged from the Raft log.
+//! The archive: keeps the log's history in immutable, compressed files, so that the Raft log can be purged.
 //!
-//! A segment is an immutable file of consecutive batches. Batches after the last segment are in the Raft log.
+//! Raft normally discards the entries that a snapshot covers, but audits, exports and queries about the past need every
+//! event. Keeping them in the Raft log would make it grow without limit, and that log is verified in full at each
+//! start. A background task on every node therefore copies applied batches into *segments*, which are files of
+//! consecutive batches. Writing a segment is called *sealing* it. A segment ends with the first batch that reaches the
+//! next multiple of 65,536 events, so all nodes choose the same boundaries without coordinating, and any node's segment
+//! can replace another's. Raft entries that hold no applied batch are left out.
+//!
+//! A reader sees one sequence of batches, which is checked against the hash chain. The parts are, in order:
+//!
+//! ```text
+//! base (after pruning) | segments | partial segment (after installing a snapshot) | Raft log
+//! ```
+//!
+//! # Example
+//!
+//! The batch in Raft entry 30,000 has events 65,530 to 65,540. After applying that batch, nodes A, B and C each seal a
+//! segment with events 1 to 65,540. The second segment will end with the batch that has event 131,072.
+//!
+//! Later, A takes a snapshot at entry 50,000, which is event 100,000. A node keeps the 10,000 entries before its
+//! snapshot, and every entry that it or a majority of voters has not archived. A thus purges only up to entry 30,000.
+//!
+//! A new node D then installs that snapshot, so D's Raft log starts at entry 50,001. D asks its peers, the leader
+//! first, for the history that it lacks. D copies the first segment, and stores events 65,541 to 100,000 as a *partial
+//! segment*. Until then, D seals nothing, and reading those events on D fails with [`ReadError::Incomplete`]. Once
+//! event 131,072 has been applied, D seals the second segment from the partial segment and its own Raft log, and
+//! deletes the partial segment.
+//!
+//! # Damage and pruning
+//!
+//! A segment's contents are verified when they are read or scrubbed, not at startup. A corrupt file is moved aside, and
+//! reading the events of a corrupt or missing segment fails with [`ReadError::Damaged`]. Other segments stay readable,
+//! and sealing continues. Every 10 s, the task tries to rebuild such a segment from the Raft log, or else to copy it
+//! from a peer.
+//!
+//! *Pruning* replaces all segments up to a segment boundary with the *base*, a snapshot of the state at that boundary.
+//! Reading earlier events then fails with [`ReadError::Pruned`]. The base is listed, scrubbed and fetched like a
+//! segment, so a node that asks a peer for events that the peer has pruned gets the peer's base instead. The archive
+//! also keeps and repairs the snapshot at the end of each earlier cluster format (`handovers.rs`).
+//!
+//! # Invariants
+//!
+//! * The list of segments is contiguous from event 1. A damaged or missing segment keeps its position in the list.
+//! * A new segment is listed only after it has been written, read back and verified. Sealing keeps no other state, so
+//!   it simply starts again after a crash.
+//! * The base is durable before any segment that it replaces is deleted.
+//! * A full disk only postpones sealing, and the batches stay in the Raft log. Any other failure to write a new segment
+//!   poisons the log's store, which halts the node.
 
 mod damage;
 mod format;

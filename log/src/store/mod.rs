@@ -1,7 +1,47 @@
-//! On-disk storage for the Raft log: a write-ahead journal in front of a redb database.
+//! On-disk storage for the Raft log and this node's vote: a write-ahead journal in front of a redb database.
 //!
-//! A single writer applies changes in the order that Raft requested them, and acknowledges each one after the fsync
-//! that covers it.
+//! Raft may acknowledge an entry only once the entry is durable, so every commit waits for an fsync. A redb transaction
+//! writes about ten pages scattered across a growing file, which makes its fsync slow. Changes therefore go first to
+//! the *journal*, a preallocated file with two halves of 4 MiB, where one write and one fsync make them durable. A
+//! background thread later *flushes* them to redb, many at a time.
+//!
+//! A single writer takes the queued changes (appends, votes, truncations and purges) in the order that Raft requested
+//! them, until it has 1,024 changes or 1 MiB of entries. It writes them to the journal as one numbered, checksummed
+//! *write batch*, padded to a multiple of 4 KiB, and acknowledges them in order after the fsync. A write batch is not
+//! an event batch, which is the payload of a single Raft entry.
+//!
+//! Before each write, the writer switches to the other half and starts flushing the half that it leaves, if either:
+//!
+//! * the current half has 1 MiB of write batches, not counting padding, and no flush is running; or
+//! * the new write batch does not fit. The writer then first waits for any running flush.
+//!
+//! No timer starts a flush, so an idle store keeps its last changes in the journal until it is closed. A write batch
+//! that is larger than a half goes straight to redb, after everything before it.
+//!
+//! # Example
+//!
+//! redb has write batches 1 to 40. The first half of the journal has 41 to 60, which total 1 MiB. The writer therefore
+//! starts flushing 41 to 60, and writes 61 and 62 to the second half. The power fails before the flush has committed,
+//! and in the middle of writing 62. On opening, the store reads from redb that 40 was the last write batch flushed,
+//! scans both halves, and replays 41 to 61 into redb. Write batch 62 fails its checksum and is dropped, which is safe
+//! because 62 was never acknowledged.
+//!
+//! If 50 were damaged as well, the store would refuse to open, because the intact 51 proves that 50 was acknowledged.
+//! Damage to the newest write batch alone cannot be told from an interrupted write.
+//!
+//! # Invariants
+//!
+//! * An entry can be read as soon as it is appended, even before it is durable. It stays in memory at least until redb
+//!   has it, and flushed entries are evicted only while the cache exceeds 32 MiB. The journal is read only on opening.
+//! * A half of the journal is overwritten only after redb has durably committed all of its write batches.
+//! * Every stored entry has a checksum, and a digest of all entries before it (`record.rs`). Both are verified on every
+//!   read from redb, and for the whole log on opening. The digest detects a disk that returns stale but intact data.
+//! * The commit index is saved only along with other changes, so it may be out of date after a restart.
+//! * A failed write or a corrupt read stops the store and *poisons* it, by writing [`POISON_FILE`]. A poisoned store
+//!   may have lost a vote or an acknowledged entry, so it is never opened again. For the same reason, a missing file is
+//!   an error, and only [`create`] makes a new store on disk.
+//! * A full disk would be such a failure, so [`Space`] has the log reject appends before the disk fills up, and keeps a
+//!   reserve of 64 MiB for the writes that cannot wait.
 
 mod batch;
 mod cache;

@@ -1,7 +1,46 @@
-//! Each agent's hash chain of results.
+//! Each agent's hash chain of results, and the results that are waiting for the agent's signature.
 //!
-//! An agent signs the head of its chain, which covers all results up to that point. Only signed results count: an
-//! accepted result that is not signed in time is voided, and its shard is run again.
+//! An audit must be able to prove which agent delivered a result, so agents sign their results. A signature per result
+//! would be too expensive for shards that take milliseconds. Instead, the agent and the hub both number the agent's
+//! results from 1, across all jobs, and hash each result into a chain. The new *head* of the chain is the hash of the
+//! previous head, the lease, the result's digest and the digest of the assignment. One signature of the head at some
+//! position therefore covers all results up to that position.
+//!
+//! The hub accepts and pays for a result without waiting for the signature, so that the agent's lease ends at once. The
+//! result then stays here as an [`UnsignedResult`] until a signature covers it:
+//!
+//! 1. [`ResultChains::append`] adds the result at the next position. The same event batch gives it an [`Outcome`]. A
+//!    rejected result keeps its position, because the agent has already hashed the result into its own chain.
+//! 2. The agent signs a position and the head at that position. The dispatcher verifies the signature, and admission
+//!    checks that the position is unsigned and that the hub has the same head there.
+//! 3. [`ResultChains::sign`] removes the covered results. The pay for the accepted ones moves into the holdback, and
+//!    those of built-in kinds are folded into their accumulators, unless they are spot checks or the job has finished.
+//!
+//! An accepted result that is not signed in time is *voided*: its payment is reversed and, if its job is unfinished,
+//! its shard runs again. The time allowed is [`SIGNATURE_WAIT`] (20 s) from the result's arrival or, if that is longer,
+//! the time that the lease would survive a disconnect (at most 10 minutes). It runs on the lease clock, which stops
+//! during outages of the hub. A voided task or spot check is not requeued. A task's outcome is final once it is
+//! accepted, so the task only loses its payment, whereas a spot check's answer counts only once it is signed.
+//!
+//! # Example
+//!
+//! Agent A has signed its chain up to position 10, and works on short shards of a built-in kind.
+//!
+//! 1. At 0 s, A delivers shards 4 and 5, which get positions 11 and 12. Both are accepted, with a deadline of 20 s.
+//! 2. At 3 s, A delivers shard 6, whose lease has ended, and shard 7. Position 13 is rejected, and has no deadline to
+//!    meet. Position 14 is accepted, with a deadline of 23 s.
+//! 3. At 5 s, A signs position 12. Shards 4 and 5 are folded, and A's earliest deadline is now 23 s.
+//! 4. At 23 s, A has signed nothing more. Position 14 is voided, its payment is reversed, and shard 7 is requeued.
+//! 5. At 30 s, A signs position 14. The signature is admitted and removes positions 13 and 14, but revives neither.
+//!
+//! # Invariants
+//!
+//! * Positions are consecutive, and the head covers every received result, whatever its outcome.
+//! * Results are decided in order of arrival, each exactly once, in the batch that received them.
+//! * An agent has at most [`UNSIGNED_COUNT_MAX`] (4,096) unsigned results, including rejected and voided ones. A
+//!   delivery that would exceed the limit is not admitted, and does not enter the chain.
+//! * A result's bytes are kept only while the result may still be folded.
+//! * The deadline index lists exactly the agents with accepted, unsigned results, each by its earliest deadline.
 
 use crate::adapter::TaskAdapter;
 use crate::cluster::{Deadline, Now};

@@ -1,8 +1,44 @@
-//! Aggregation: results on their way from an agent into a job's accumulators.
+//! Aggregation takes results from their arrival to the accumulators from which a job's result is computed.
 //!
-//! A received result is appended to its agent's [`ResultChain`]. Once the agent has signed the chain up to that point,
-//! the result is folded into an accumulator of its stage. Accumulators are partitioned by agent, so that one agent's
-//! results can be recalled.
+//! A job can have millions of shards, so the state cannot keep every result until the end. Instead, each result is
+//! *folded* (merged) into an *accumulator*, a running aggregate of its stage that does not depend on the order of the
+//! results. Folding every result into one accumulator on arrival would fail, because a fold cannot be undone: a minimum
+//! does not say what it would be without one of its values. Yet the hub has to discard a result that its agent never
+//! signs, and has to *recall* (take back) the results of an agent that is proven wrong.
+//!
+//! So a result first waits in its agent's [`ResultChain`], and an accepted result is folded only once the agent has
+//! signed it. A stage also has several accumulators, called *partitions*. An agent gets a partition with its first
+//! folded result, in round-robin order, and its later results go there too. A recall drops every partition that
+//! contains results of the agent, and all shards in those partitions run again. When the stage is done,
+//! [`StageAccumulators::merged`] combines the partitions.
+//!
+//! # Example
+//!
+//! A stage has six shards and, because memory is short, only two partitions.
+//!
+//! 1. Agent A signs shards 0 and 1, and gets partition 0. B signs shards 2 and 3, and gets partition 1.
+//! 2. C signs shard 4. The round robin wraps around, so C shares partition 0 with A.
+//! 3. B delivers shard 5, but does not sign it in time. Shard 5 runs again, and no partition is affected.
+//! 4. C is proven wrong and removed. Partition 0 is dropped, so shard 4 runs again, and so do A's shards 0 and 1.
+//! 5. The next agent that is new to the stage gets partition 0, because the partition of a removed or suspended agent
+//!    is handed out first. Otherwise a dishonest agent that kept enrolling again would spoil every partition in turn.
+//!
+//! A stage has as many partitions as fit into a quarter of its project's free accumulator memory, but no more than it
+//! has shards, and at most 1,024. If fewer than two fit, the stage has one accumulator, and a recall drops all results.
+//!
+//! A long attempt can send a [`Checkpoint`], the result of the first cells of its shard. Only the latest checkpoint is
+//! kept, and it is dropped when the shard's result is accepted. If the attempt is lost instead, the checkpoint can be
+//! folded, and the next attempt then computes only the remaining cells ([`PartialShards`]). Their result goes into the
+//! partition that has the first cells, whichever agent computes it.
+//!
+//! The results of tasks and of spot checks pass through the chains too, but are never folded.
+//!
+//! # Invariants
+//!
+//! * Only signed results are folded, and a stage's accumulators contain each cell at most once.
+//! * All parts of a shard are in the same partition, so a recall never leaves half of a shard behind.
+//! * The merged accumulator does not depend on which agent computed which shard, or on the number of partitions.
+//! * A finished job has no accumulators or checkpoints, but its unsigned results stay in their chains.
 
 mod chain;
 mod checkpoints;

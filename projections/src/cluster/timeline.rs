@@ -1,11 +1,50 @@
-//! What the rules derive from the log's two clocks: the lease clock and the confirmed date.
+//! Derives the lease clock and the confirmed date from the two clocks that every event batch records.
 //!
-//! | Time | Is | Governs |
+//! A batch records the *date* (the leader's wall clock) and the *elapsed time*, which never goes backwards
+//! ([`Clocks`]). Neither suits every purpose. If leases ran on elapsed time, an outage of the hub would expire them
+//! all, although no agent was at fault. If retention ran on the date, a wall clock that jumped a year ahead would
+//! delete data for good.
+//!
+//! | Time | Definition | Governs |
 //! |---|---|---|
 //! | date | the wall clock | what users see, and whether a key or a token works |
-//! | confirmed date | the date, without a jump forward that has not held yet | deleting what has expired |
+//! | confirmed date | the date, without a recent jump forward | deleting what has expired |
 //! | elapsed time | monotonic | backoffs, deadlines of jobs, holdback, idempotency keys |
 //! | lease clock | elapsed time, without the hub's outages | leases, signatures, metering, absences of agents |
+//!
+//! # The lease clock
+//!
+//! The lease clock is the elapsed time minus one offset, and a [`Deadline`] is a reading of it. Raising the offset
+//! extends every lease at once. When a new leader starts or a stalled leader resumes, [`Timeline::skip_outage`] adds
+//! all the time since the last batch to the offset. While no agent can reach the hub, [`Timeline::pause`] stops the
+//! clock, and a change of leader during the pause adds nothing more.
+//!
+//! Noticing an outage and reconnecting take time too, so a skipped outage and the start of a pause also set the lease
+//! clock back. They undo half of what the clock has run since it was last set back, but at most 10 s.
+//!
+//! For example, both clocks read 100 s in a leader's last batch, and a lease has a deadline of 125 s. The next leader
+//! starts at an elapsed time of 140 s. The lease clock skips the 40 s and is set back by 10 s, so it reads 90 s and the
+//! lease has 35 s left. That leader writes a batch 6 s later, at a reading of 96 s, and then stalls. When the leader
+//! resumes, the lease clock is set back by only 3 s, to 93 s.
+//!
+//! # The confirmed date
+//!
+//! The date has *jumped* when it has moved by a different amount than the elapsed time. After a jump forward, the
+//! confirmed date keeps running as if nothing had happened. It adopts the new date once an hour of elapsed time
+//! ([`CONFIRMATION_TIME`]) has passed without another jump in either direction. If the date jumps to before the
+//! confirmed date, the confirmed date follows at once. A leader records a gap of more than five minutes since the last
+//! batch as a jump when it takes over, so deletions also wait for an hour after a long downtime.
+//!
+//! For example, the wall clock jumps a year ahead at 12:00. Keys that expire within that year stop working at once, but
+//! twenty minutes later the confirmed date is still only 12:20. If the clock is corrected then, nothing has been
+//! deleted early. If it is not, the confirmed date moves a year ahead at what would have been 13:00.
+//!
+//! # Invariants
+//!
+//! * The confirmed date is never later than the date.
+//! * The lease clock can go backwards, but never below its reading after it was last set back. Half of its recorded
+//!   time always counts, so the leases of a dead agent end however often the leader stalls.
+//! * Without a jump, advancing in two steps gives the same clocks as in one, so a leader may discard an empty batch.
 
 use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,47 @@
-//! Holdback: earnings that an agent can still forfeit.
+//! The holdback: earnings that an agent has been paid, but can still forfeit.
 //!
-//! Results are paid on acceptance, but spot checks come later. Earnings are therefore held until independent agents
-//! have confirmed two later results of the same agent, or until they have gone unchallenged for a day. Earnings under
-//! [review](Review) are held until an operator decides.
+//! A result is paid for when it is accepted, but spot checks come later and cover only a sample. If earnings were
+//! payable at once, a dishonest agent could cash out before it was caught. Waiting until each result has been checked
+//! does not work either, because most results never are. Earnings are therefore *held* until two further spot checks
+//! have confirmed the agent's work, or until they have gone unchallenged for one to two days.
+//!
+//! Only *independent* confirmations count: those by an anchor or, in a cluster without anchors, by an agent of another
+//! provider. Otherwise two agents of one provider could release each other's earnings.
+//!
+//! When an agent signs results, their pay is added to a [`Tranche`], a group of earnings that are released together. A
+//! tranche has a *baseline*: the agent's number of independent confirmations, plus its results that were already being
+//! checked, when the tranche opened. Checks that were under way concern earlier work, and must not release this pay.
+//! New pay joins the newest tranche, unless that tranche is 24 hours old or has a lower baseline than a new one would.
+//! A tranche is released when the confirmations reach its baseline plus 2, or 48 hours after it opened. Tranches are
+//! released oldest first, so a tranche also waits for those before it.
+//!
+//! # Example
+//!
+//! Agent A has 5 independent confirmations, and one of its results is being checked.
+//!
+//! 1. At hour 0, A signs results that earn 3 credits. They open the first tranche, with a baseline of 5 + 1 = 6.
+//! 2. The check confirms A's result. At hour 1, A earns 2 credits, which join the first tranche, because 6 + 0 = 6.
+//! 3. Another check starts. At hour 2, A earns 4 credits, which open a second tranche with a baseline of 6 + 1 = 7.
+//! 4. A's eighth confirmation releases the first tranche, so 5 credits become payable to A's provider.
+//! 5. The second tranche is released by A's ninth confirmation, or at hour 50. If A is proven wrong before then, A
+//!    forfeits these 4 credits, and its provider keeps the 5.
+//!
+//! # Exceptions
+//!
+//! * While an agent is quarantined, its holdback is *frozen*: neither confirmations nor time release anything. The
+//!   tranches keep ageing, so overdue ones are released as soon as the quarantine ends.
+//! * If an agent reports far more time for a task than other agents needed, all of its held earnings from that project
+//!   move into a [`Review`], and so does whatever it earns there later. An operator decides how much to refund. The
+//!   rest is held again as if it had just been earned. Earnings under review can still be forfeited.
+//! * When only part of an agent's earnings from a project is taken away, the newest tranches lose theirs first.
+//! * When the hub forgets an agent that has long been offline, all of the agent's tranches are released.
+//!
+//! # Invariants
+//!
+//! * Every held amount is recorded with the project that paid it, so that a forfeit or a refund goes to that project's
+//!   verification budget or balance.
+//! * While a review is open, the agent's tranches contain no earnings from that project.
+//! * The expiry index lists exactly the agents that have tranches and are not frozen, each by its oldest tranche.
 
 use crate::cluster::Now;
 use crate::collections::{CowMap, CowSet};

@@ -1,11 +1,51 @@
 //! The double-entry ledger, in integer micro-credits: prices, escrow, payments to providers, holdback and payouts.
 //!
-//! Invariants, after every event:
+//! Projects pay for results, and providers earn from them. Moving credits straight from one to the other would fail in
+//! two ways: several jobs could count on the same credits, and a provider could cash out before its results were found
+//! to be wrong. Credits therefore pass through intermediate accounts ([`Account`]). Before a stage runs, its price
+//! moves into the job's *escrow*. Each accepted result is paid from the escrow into the provider's *held* account, and
+//! becomes *payable* only when the [`holdback`] releases it. A job of tasks has no price in advance, so its escrow is
+//! topped up as the tasks run. A job keeps the price table that applied when it was submitted.
 //!
-//! * The balances sum to zero.
-//! * Providers have earned no more from a project's jobs than the project has paid. Whatever a job's price does not
-//!   include is paid from the project's *verification budget*, which cannot be overdrawn.
+//! # Example
+//!
+//! By default, a CPU-second costs 0.01 credits. The provider gets 90% of a charge, and the hub gets 8% as a fee and 2%
+//! for verification. Each share is rounded down, and the remainder goes to the hub's rounding account. Suppose that a
+//! job has 10 shards of 100 CPU-seconds each, and that its price includes no spot checks. The balances are in credits:
+//!
+//! ```text
+//! event                                             project  escrow  held  payable  hub
+//! credit.issued     an operator adds 50 credits          50
+//! credit.reserved   the stage is funded                  40      10
+//! credit.accrued    four results are accepted            40       6   3.6           0.4
+//! credit.voided     one is not signed in time            40       7   2.7           0.3
+//! credit.released   the job is cancelled                 47           2.7           0.3
+//! credit.posted     the holdback is released             47                    2.7  0.3
+//! ```
+//!
+//! The 50 credits come from the equity account, which stands at -50, so every row sums to zero. The provider can now
+//! request a [`Payout`] of up to 2.7 credits, and can have one request pending at a time. When an operator confirms the
+//! payout, the credits return to the equity account. A void after the job has finished refunds the project directly.
+//!
+//! # The verification budget
+//!
+//! The job's price does not include every spot check, nor the rerun of a result that was already paid for. If the hub
+//! paid for such work without limit, a project and a provider could collude to earn more than they spend. So each
+//! project has a *verification budget*, which limits what the hub's verification account pays for that project. The
+//! budget receives the hub's whole share of each signed result (0.3 credits in the example), and what agents forfeit of
+//! their earnings from the project. An unsigned result adds nothing, because a void refunds the whole charge.
+//!
+//! The budget pays only the provider's share of a charge. If the budget falls short, half of the shortfall is taken
+//! from the held earnings of the agent that was first paid for the work, as far as they reach. The agent that
+//! recomputed the result bears the rest through a lower rate.
+//!
+//! # Invariants
+//!
+//! * After every event, the balances sum to zero. Escrow, held and payable balances are never negative.
+//! * Providers have earned no more from a project's jobs than the project has paid, because the verification budget
+//!   cannot be overdrawn.
 //! * A job has been charged no more than its price, which its escrow enforces.
+//! * An accepted result is paid for in the event batch that accepts it.
 
 mod account;
 mod admit;

@@ -1,4 +1,52 @@
-//! Replays an archive batch by batch. It stops at the first fault, since the state after that is meaningless.
+//! Verifies an exported log by replaying it batch by batch, and stops at the first fault.
+//!
+//! Each batch is hashed together with the hash before it, and the latest hash is the log's *head*. This hash chain
+//! detects damage, but not forgery, because whoever edits an event can recompute the hashes. It also cannot show that
+//! the leader followed the rules. The [`Verifier`] therefore rebuilds the state with the hub's own code. For each
+//! batch, it admits and applies the *facts* (the events that came from outside), derives the *decisions* that follow
+//! from them, and requires the recorded decisions to be the same, in the same order. [`Options`] can add checks of
+//! signatures, of results and of result documents. After a fault the state is meaningless, so the replay ends there.
+//!
+//! # Example
+//!
+//! A batch starts at event 200, which delivers three results. Event 201 accepts them and event 202 pays for them. A
+//! forger changes the payment to six results, and repairs all checksums and hashes. The verifier admits event 200,
+//! derives the same event 201, and then derives a payment for three. It reports [`FaultCode::DecisionDiffers`] at event
+//! 202, with 199 as the last good event, because a batch passes or fails as a whole.
+//!
+//! A forger who drops the last batches, or who rewrites the log with valid facts and their correct decisions, produces
+//! no such fault. To detect that, pass a head from a trusted source to [`Verifier::new`]. The log is then valid only if
+//! it has that head after one of its batches. The head at which the first file starts does not count.
+//!
+//! # Batches of other releases
+//!
+//! A build has only one version of the rules and one cluster format, so the batch's header determines the [`Check`]:
+//!
+//! | The batch has | Check |
+//! |---|---|
+//! | this format and rules version | `Derived`: the full check described above |
+//! | this format, but other rules | `Folded`: the events are applied as recorded |
+//! | another format | `Hashed`: only the hash chain is checked |
+//!
+//! The last two are not faults, and the [`Report`] lists which release has to verify those batches. If a batch names
+//! this very release with other rules or another format, that is a fault, because no other build would reject it. The
+//! format may only rise by one, and only at the start of a file that has a snapshot. If the new format is this build's,
+//! the verifier imports the snapshot as the hub did.
+//!
+//! # Several files
+//!
+//! Files are given in order. The first file starts at the beginning of the log, or at a [`Snapshot`] of the state,
+//! which is trusted until a `state.rooted` event confirms its digests. A later file starts at the verified head, and
+//! its snapshot, if it has this build's format, must equal the replayed state. A file may also start within the
+//! verified range. Its snapshot is then ignored, and its repeated batches are skipped but must lead to the verified
+//! head.
+//!
+//! # Invariants
+//!
+//! * The report has at most one fault, and the report's head is that of the last batch that passed.
+//! * Elapsed time never goes backwards in the replayed batches, and the ledger sums to zero at the end of each file.
+//! * A forged batch can make the rules panic, as a `state.rooted` event with other digests does. A caller that replays
+//!   untrusted files must catch the panic and call [`Verifier::record_panic`].
 
 use super::coverage::{Check, CheckedRange, CheckedUpgrade};
 use super::difference;

@@ -2,12 +2,36 @@
 //!
 //! Every event goes through up to three phases, each of which has a router here:
 //!
-//! * `admit` checks a fact against the state.
-//! * `apply` folds an event, fact or decision, into the subsystems that it concerns.
-//! * `decide` derives decisions from the state, in a fixed order of steps.
+//! * [`admit`] checks a *fact*, which is an event from outside, against the state.
+//! * [`apply`] folds an event, fact or decision, into the subsystems that it concerns.
+//! * [`decide`] derives *decisions* from the state, in a fixed order of steps.
 //!
-//! The rules themselves are grouped by subject. This file has the entry points: a leader begins a batch, admits and
-//! applies facts, decides and finishes the batch, while every other node folds what the log recorded.
+//! For example, an agent delivers a result. `admit` checks that the fact `result.received` comes from a current
+//! session, and `apply` adds the result to that agent's chain. `decide` finds that the agent still has the lease, and
+//! emits `result.accepted`. Each decision is applied at once, so a later step sees that the result is unpaid and emits
+//! `credit.accrued`, and a still later one sees the free CPU and emits `shard.assigned`.
+//!
+//! This file has the entry points. A leader begins a batch, admits and applies facts, decides and finishes the batch.
+//! Every other node only folds what the log has recorded.
+//!
+//! # Layout
+//!
+//! There are two *execution models*. A built-in kind runs our own code, at a quoted price, and its results are folded
+//! into one. A job of tasks runs the client's code, pays by time, and gets a row for each task. You can read either
+//! model without the other, because imports point only downwards in this table, which `tests/tidy` checks:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | the routers, and the other files here | Events that concern no single job: users, consent, deletion, pools, upgrades |
+//! | [`lifecycle`] | What happens to every job, lease and result |
+//! | [`execution`] | The choice between the two models |
+//! | [`builtin`] and [`tasks`], side by side | The rules of one model |
+//! | [`base`] | What both models need |
+//!
+//! The one way back up is [`Decider::emit`](base::decider::Decider::emit), which applies a decision through the router.
+//!
+//! A function that takes `&mut World` applies an event, and is named after that event. A function that takes a
+//! `Decider` decides. It can read the state, but can change the state only by emitting an event.
 
 mod admit;
 mod apply;

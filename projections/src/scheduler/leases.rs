@@ -1,4 +1,45 @@
-//! The lease table.
+//! The table of live leases, which says which agent may compute which shard, and until when.
+//!
+//! A *lease* is one agent's right to make one attempt at one shard. The hub looks leases up for every result, and has
+//! to find them by job and by deadline too. A map entry per lease would cost several searches for each of millions of
+//! short shards. The table therefore stores one [`Grant`] for all the leases of a `shard.assigned` event, which share
+//! their job, attempt number and deadline. Grants are kept in one list per agent, because every event that ends a lease
+//! names the agent. Two indexes list the grants by job and by deadline.
+//!
+//! A grant's deadline is the end of its current *term*. From the middle of the term, the grant is renewed if the agent
+//! reports that it is still working on it. No term extends past the attempt's *timeout* ([`Grant::limit`]), except
+//! during a storage outage. When the agent disconnects, the deadline is cut short to the end of a *grace period*, if
+//! that is earlier. These times are on the lease clock ([`Deadline`]), which stops during outages of the hub.
+//!
+//! The `terms` module computes the durations. A grant's *size* is its expected run time or, if that is more, its age.
+//!
+//! | Duration | Usual value | Bounds |
+//! |---|---|---|
+//! | term | 16 times the size | 30 s to 30 minutes |
+//! | grace period | a quarter of the size | 10 s to 10 minutes |
+//! | timeout (built-in kind) | 16 times the expected run time, plus time for transfers | 10 minutes to 30 days |
+//!
+//! # Example
+//!
+//! 1. At 0 s, event 500 assigns shards 0 to 3 of job j7 to agent A, and they are expected to take 1 s. The table gets
+//!    one grant with four leases, a deadline of 30 s and a timeout of 10 minutes.
+//! 2. At 2 s, the results of shards 0 and 1 are accepted. The grant shrinks to shards 2 and 3, and keeps its deadline.
+//! 3. At 15 s, A reports that it is still working. The grant is 15 s old, so the new term is 240 s and ends at 255 s.
+//! 4. At 60 s, A's connection breaks. The grace period is 15 s, so the deadline becomes 75 s.
+//! 5. If A reconnects in time and still has the capacity, a new term starts. Otherwise both leases are revoked, the
+//!    grant is removed, and shards 2 and 3 are requeued. A result that A then sends for these leases is rejected.
+//!
+//! A lease does not end merely because its deadline has passed. [`Leases::expired`] lists the overdue grants, earliest
+//! deadline first and then oldest first, and the rules end them with events. The lease of a disconnected agent is
+//! *revoked*, which uses none of the shard's retries. The lease of a connected agent, or one that has reached its
+//! timeout, *expires*, which counts as a failed attempt. A batch judges its results before it ends overdue leases.
+//!
+//! # Invariants
+//!
+//! * Every grant has at least one lease. A grant never gains leases, and is removed when its last lease ends.
+//! * Each agent's grants are sorted by their `shard.assigned` event, which identifies the grant.
+//! * Each grant has exactly one entry in each index. A deadline must therefore change only through [`Leases::retime`].
+//! * Several agents can have a lease of the same shard, for example during a speculative attempt.
 
 use crate::cluster::Deadline;
 use crate::collections::CowMap;

@@ -1,10 +1,50 @@
-//! The scheduler: which shards are waiting, who holds which lease, and who is served next.
+//! The scheduler tracks which shards are waiting, which agent has which lease, and which job is served next.
 //!
-//! [`shards`] has the state of each shard, and [`history`] what follows from its earlier attempts. [`queue`] orders the
-//! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends
-//! leases, [`terms`] says how long they last, [`starts`] paces them, and [`speculation`] watches for stragglers. [`classes`] and [`consent`]
-//! decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks, [`claims`] how
-//! they say that tasks have ended, and [`track_records`] how well that has held.
+//! Agents differ in size and speed, and can vanish at any moment. Giving the oldest waiting shard to the first free
+//! agent would let one large job delay every other project, and a shard that went to a dead agent would never finish.
+//! Jobs are therefore served by fair share, and a shard is only *leased*: the agent may compute it until a deadline,
+//! after which another agent can. [`Scheduler`] stores this state and answers questions about it. The decision rules
+//! turn the answers into events such as `shard.assigned`, and applying those events updates the state.
+//!
+//! # Example
+//!
+//! Job j7 has five shards that each need one CPU for a minute. A and B are identical, trusted agents with two CPUs
+//! each.
+//!
+//! 1. A is leased shards 0 and 1, and B is leased shards 2 and 3. Shard 4 waits, because no CPU is free.
+//! 2. A reports that shard 1 has failed. Shard 1 leaves the queue for a *backoff* of 250 ms, so A's CPU goes to
+//!    shard 4. The backoff doubles with each failure, up to 30 s. For 5 s after the backoff, A may not have shard 1
+//!    again.
+//! 3. B is the first agent to deliver a result. That ends one of B's leases, and B is leased shard 1 as attempt 2.
+//!
+//! # Assignment
+//!
+//! In every event batch, the rules repeat these steps while some agent has free capacity:
+//!
+//! 1. The [`queue`] names the next job. A job's retries go before its *untouched* shards, which have had no attempt.
+//! 2. [`placement`] picks an agent among those that can run the shard ([`classes`]) and may run it ([`consent`]). Of
+//!    the untouched shards, one assignment gives the agent at most an even share among the suitable agents.
+//! 3. [`leasing`] records the leases, and [`terms`] says how long they last. A lease reserves the shard's resources in
+//!    [`workers`]. Shards of up to 2 s are normally *prefetched* instead: they reserve nothing, and wait on the agent.
+//!
+//! If a shard fits on no agent now, the agents that are closest to fitting it are kept free: work further back in the
+//! queue may not reserve anything there. Otherwise a stream of small shards would starve a large one. Spot checks and
+//! speculative attempts at slow shards ([`speculation`]) are not in the queue. They are assigned after the retries at
+//! the head of the queue, and before the first untouched shard.
+//!
+//! A job leaves the queue, but keeps its leases, while it is paused, out of credits, waiting for blob quota or at its
+//! concurrency limit ([`Stop`]). A job with 16,384 shards waiting for a retry starts no untouched shards.
+//!
+//! [`shards`] has the state of each shard, and [`history`] what follows from its ended attempts. For tasks, [`starts`]
+//! limits how many start at once, and [`attempts`] has what agents report while they run. The scheduler also stores
+//! the [`TrackRecords`] and the votes on tasks, but their logic is in [`verification`](crate::verification).
+//!
+//! # Invariants
+//!
+//! * A shard has at most one accepted result at a time. If attempts compete, the first accepted result wins.
+//! * The queue and the backoff timers agree with the states of the shards. A change that affects them has to go through
+//!   [`Scheduler::update`], or refresh the job's queue entries itself.
+//! * Only admitted, unfinished jobs have shards here. A finished job's leases remain until they are revoked.
 
 mod attempts;
 mod builds;

@@ -1,6 +1,53 @@
-//! Placement: of the agents that can run a shard, choose the one that is expected to finish it first.
+//! Placement chooses, among the agents that can run a shard, the agent that is expected to finish it first.
 //!
-//! The candidates are the best-ranked agent of each class and the agents that probably have the job's inputs cached.
+//! The least busy agent is often the wrong choice, because it may be slow or may have to download gigabytes that
+//! another agent has cached. Estimating the time on every agent would cost too much in a large fleet.
+//! [`Scheduler::best_agent`] therefore compares only a few candidates, each of which has free capacity and passes the
+//! caller's eligibility test:
+//!
+//! * The best-ranked agent of each *class*, a group of agents with the same capabilities. An agent's [`Rank`] orders it
+//!   by how full it is, then by a penalty for failures, a slow link and load, and then by its ID.
+//! * The agents that probably have the shard's largest *shared input*, a file that all shards of the stage read. Only
+//!   the 64 such agents with the lowest IDs are looked at, even if all of them turn out to be busy.
+//!
+//! Two filters then apply in order. In both, an agent is *idle* if it could start the shard at once and is not known to
+//! take twice as long as its class, or longer.
+//!
+//! 1. If a candidate without GPUs is idle, the candidates with GPUs are dropped, to keep their CPUs free for GPU work.
+//! 2. If any candidate is idle, the candidates from pools are dropped, so that unused machines can shut down. The
+//!    exceptions are the best-ranked idle candidate, and those that would save over 1 s of its download time. Idle
+//!    agents of pools rank fullest first.
+//!
+//! The remaining candidate with the lowest cost wins, and the better rank breaks a tie:
+//!
+//! ```text
+//! time = run time * slowdown * (leases / CPUs + 1) + latency + download time
+//! cost = time * (1 + 0.5 * load + 0.1 * region share) / reliability
+//! ```
+//!
+//! The run time is the cost model's estimate, corrected by measurements of the agent's CPU class, and the slowdown is
+//! the agent's own run time relative to that. `leases / CPUs` is rounded down. Load is the fraction of CPUs in use,
+//! and reliability the recent fraction of successful attempts. The region share, which spreads a job over regions, is
+//! the fraction of the job's leases that went to the agent's region, or 0 if there is only one region.
+//!
+//! # Example
+//!
+//! A shard takes 10 s and reads a shared input of 1 GB. Three agents of one class have four CPUs and no latency.
+//!
+//! * A has no leases and the best rank, but has to download the input at 50 MB/s. Its cost is 10 + 20 = 30 s.
+//! * B has the input, a slowdown of 1.5 and two running shards (load 0.5). It costs 15 * 1.25 = 18.75 s, and wins.
+//! * C has the input and no leases, but a reliability of 0.5. Its cost is 10 / 0.5 = 20 s.
+//!
+//! # Cached inputs
+//!
+//! [`Locality`] infers what agents have cached, and assumes that each keeps about the 16 files that it used last. An
+//! agent counts as having the shared inputs once it is assigned a built-in shard, or once it has started a task. A
+//! task's upload of at least 8 MiB counts as cached too. Files that only one shard reads always count as downloads.
+//!
+//! # Invariants
+//!
+//! * The limit on candidates and the filters never leave a shard unplaced while an eligible agent has capacity for it.
+//! * A wrong guess about a cache costs only time, because an agent downloads whatever it lacks.
 
 use super::Scheduler;
 use super::worker::Rank;

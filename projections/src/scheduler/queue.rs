@@ -1,10 +1,53 @@
-//! The queue, in which new work and retries wait together.
+//! The queue of waiting shards, both new work and retries, in fair-share order.
 //!
-//! The order is hierarchical start-time fair queueing (Goyal, Vin and Cheng 1996): between projects, between the people
-//! in a project, and between one person's jobs. Virtual time advances by the work received divided by the weight, and
-//! the lowest virtual time is served next. People weigh the same, and a job's weight is 2 to the power of its priority.
+//! Serving jobs in order of arrival would let one huge job block everyone. Serving them round robin would reward a user
+//! for submitting many jobs, or long shards. The queue therefore uses hierarchical start-time fair queueing (Goyal, Vin
+//! and Cheng 1996) on three levels: between projects, between the users in a project, and between one user's jobs.
 //!
-//! The queue is indexed by [shape](Demand::shape) and by size, so a search does not visit work that cannot fit.
+//! Each project, user and job has a *virtual time*. An assignment advances all three by the work assigned divided by
+//! their weight. A project has a configured weight, all users weigh the same, and a job's weight is 2 to the power of
+//! its priority (0 to 9). Work is measured in micro-credits: the price of a typical shard, times the CPUs that the
+//! shard blocks on its agent. A task that runs longer than is typical is charged the excess afterwards.
+//!
+//! To find the next job, the queue takes the project with the lowest virtual time, then that project's user with the
+//! lowest, and then that user's job with the lowest. On every level, the lower ID wins a tie. Within a job,
+//! retries go before *untouched* shards, which have had no attempt. [`Place`] is a position in this order.
+//!
+//! # Example
+//!
+//! Project A has weight 200, project B has weight 100 and a higher ID, and every assignment is worth 600 micro-credits.
+//!
+//! ```text
+//! served           A   B   A   A   B
+//! time of A    0   3   3   6   9   9
+//! time of B    0   0   6   6   6  12
+//! ```
+//!
+//! Now a new project C submits a similar job. If C started at 0, it would get every agent until it had caught up. C's
+//! virtual time is therefore raised to 9, that of the first project in line. A wins the tie, and C is served after A.
+//!
+//! # Searching
+//!
+//! A *queue entry* ([`Part`]) stands for a job's untouched shards, or for a group of its retries. Each entry has a size
+//! (CPUs, memory, disk space and GPUs) and a *requirement class* ([`Shape`]), which is what its shards require of an
+//! agent apart from CPUs, memory and disk space. Entries are indexed by both, so [`Queue::first`] does not visit work
+//! that exceeds the free capacity ([`Room`]). Virtual times are shared by all requirement classes.
+//!
+//! # Arrivals
+//!
+//! When a job gets new shards or returns to the queue, its project, its user and the job itself each catch up as C did,
+//! with the first competitor on their own level. Only entries of the same requirement class and no larger size count as
+//! competitors, because others may fit no agent and so have a stale virtual time. Without a competitor, the floor is
+//! the highest virtual time at which anyone was served on that level (in the same project, or of the same user).
+//!
+//! A new job starts just behind that floor, by less if its priority is higher. It also starts behind its user's first
+//! waiting job of that requirement class that has been served before, unless the new job has a higher priority.
+//! Otherwise a stream of tiny jobs would starve a running one.
+//!
+//! # Invariants
+//!
+//! * Virtual times never decrease, so idle time earns no credit. A change of priority affects only later charges.
+//! * A project at its quota of running shards is offered only its retries, which already count towards the quota.
 
 mod competitors;
 

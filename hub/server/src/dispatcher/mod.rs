@@ -1,7 +1,52 @@
-//! The dispatcher: sends leased shards to agents over QUIC and collects their results.
+//! The dispatcher: sends leased shards to the agents that are connected to this node, and submits their results.
 //!
-//! The session protocol is a pure state machine, `forge_protocol::HubSession`. This module connects it to streams and
-//! to the log.
+//! The leader decides which agent gets a shard, but an agent may be connected to any node, and may lose that connection
+//! at any moment. Simply forwarding each assignment and result would lose some of them, and retrying would record
+//! others twice. The dispatcher therefore keeps nothing that has to survive. The committed state says which leases an
+//! agent has, and the agent keeps each result until the hub acknowledges it.
+//!
+//! A *session* is one QUIC connection of one agent. It begins with a committed `agent.joined` event, which raises the
+//! agent's *epoch*, the number of its current session. A session has one control stream, and one stream for each lease.
+//! Its protocol is a pure state machine, `forge_protocol::HubSession`, which this module connects to the streams and to
+//! the log.
+//!
+//! # Example
+//!
+//! Agent a7 is connected to node B in epoch 4, and node A is the leader. B applies a `shard.assigned` event that leases
+//! shard 17 to a7, so B opens a stream and sends the assignment. a7 returns a result, which B validates and submits to
+//! A. B then crashes before it can acknowledge the result. a7 connects to node C, and lists the result in its `Hello`.
+//! C commits `agent.joined` with epoch 5, waits until it has applied that event, and looks up the lease:
+//!
+//! * If the result is in the log, `Welcome` says so, and a7 treats the result as acknowledged.
+//! * Otherwise, if the lease is still live, C opens a new stream for the lease, and a7 sends the result again. Should
+//!   B's submission still reach A, A rejects it because of its epoch, so C's answer cannot become wrong.
+//! * Otherwise the lease has ended, and a7 discards the result.
+//!
+//! # Assignments and results
+//!
+//! `router.rs` passes each committed event to the session that it concerns, which opens or cancels streams. Events are
+//! only a fast path. If a session's queue of 64 events overflows, or the node skips batches by installing a snapshot,
+//! the session *resynchronises*: it reads the agent's live leases from the state, opens the missing streams, cancels
+//! the surplus ones, and ignores the events that this state already includes.
+//!
+//! A result is validated on this node. A valid result's attachment is stored in a recorded blob before the result is
+//! submitted (`packs/`). A result that fails validation is still submitted, with the failed checks, and the leader
+//! rejects it. A broken stream or a result above 64 KiB is reported as a failed attempt. A session has at most two
+//! requests with results in flight, each with up to 256 results or 48 KiB, and stops reading results while 1 MiB of
+//! them awaits the leader. If no leader answers, the session retries with a backoff from 25 ms to 1 s. On a node with
+//! 64 sessions or more, signatures and progress reports wait for the next 200 ms tick to share a commit; results do
+//! not.
+//!
+//! # Invariants
+//!
+//! * An assignment is sent only after it has been committed, and a result is acknowledged only after it has been
+//!   committed. An agent may receive the same assignment again in a later session.
+//! * Once a session has queued a result for the leader, the end of the lease no longer cancels the stream. Either the
+//!   result is acknowledged, perhaps as rejected, or the session closes.
+//! * A lost connection is recorded as `agent.lost`, which starts the grace period of the agent's leases. So is a
+//!   session that the log places on this node but that has had no connection for 6 s, as happens after a restart.
+//! * In a cluster of several nodes, a node that has not reached a leader for 7 s closes its sessions and refuses new
+//!   ones, so that the agents move to another node before their leases expire.
 
 mod assignments;
 mod attachment;

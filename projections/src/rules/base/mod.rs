@@ -1,4 +1,5 @@
-//! What both execution models need.
+//! What both execution models need, such as failing a job, finding the agents that could run a shard, and paying for a
+//! result. Nothing here calls a model or the life cycle.
 
 pub mod access;
 pub mod agents;

@@ -1,4 +1,26 @@
 //! Taking a discredited agent's results out of unfinished jobs, and repairing the stages that were planned from them.
+//!
+//! By the time that an agent is caught, its results have been folded, and a result cannot be subtracted from an
+//! accumulator. A stage therefore keeps several accumulators, called partitions, and all results of one agent are in
+//! one of them. A recall drops that partition. All shards in it run again, including those of honest agents.
+//!
+//! That is not enough if a later stage was planned from the dropped results. Starting the job again would waste all of
+//! the later work, although the results may well have been right. So the earlier stage is only *doubted*: the hub
+//! remembers the digest of its results, and lets the later stages carry on.
+//!
+//! For example, a job is in stage 2 when agent A is removed, and A has computed shards 3 and 7 of stage 1. Those two
+//! shards run again, along with the rest of A's partition. Once the job has nothing else left to do, [`compare_stages`]
+//! computes the digest of stage 1 again:
+//!
+//! * If the digest is the same, A's results were right, and stage 2 stands.
+//! * If it differs, stage 2 is discarded and planned again. What the job has paid for stage 2 is refunded or counts
+//!   towards the new plan.
+//!
+//! A wrong plan can also make shards impossible to compute. While an earlier stage is doubted, such shards are
+//! [skipped] instead of failing the job, and the doubted stage then counts as changed.
+//!
+//! A shard that was resumed from a checkpoint may have lost only its first cells. If an attempt at its remaining cells
+//! is under way, the shard is called an *orphan*, and starts from its first cell once that attempt has ended.
 
 use super::billing::refund_discarded_stages;
 use super::spot_checks;

@@ -1,7 +1,29 @@
-//! Comparing the results of a spot check.
+//! Comparing the results of a spot check, and settling disputes.
 //!
-//! Peers can only raise a doubt. Proving a result wrong takes an anchor and a second agent or, in a cluster without
-//! anchors, three providers.
+//! Two different results show that one agent is wrong, but not which. A simple majority would not settle that safely,
+//! because one provider can enrol any number of agents and outvote a rival. So ordinary agents can only raise a doubt.
+//! Proving a result wrong takes an anchor and a second agent or, in a cluster without anchors, three providers.
+//!
+//! The *quorum* of a job is the number of results that have to agree: two, unless the client has asked for more. Each
+//! time that a check gets an answer, the first row that applies gives its [`Verdict`]:
+//!
+//! | The results so far | Verdict |
+//! |---|---|
+//! | All are equal, and a quorum of them is from agents that are still credible | Confirmed |
+//! | All are equal, but there are too few | Open: another agent is asked |
+//! | They differ, and a quorum that includes an anchor agrees | Settled, with proof |
+//! | They differ, and an anchor has answered or could still be asked | Open |
+//! | They differ, and a quorum agrees and leads by two votes | Settled. That is proof only if the cluster has no anchors, and three providers agree |
+//! | Anything else | Open |
+//!
+//! For example, A's result is checked by B, which disagrees. If the cluster's anchor then agrees with A, B is proven
+//! wrong. Without anchors, C's agreement with A makes it two to one, which is not enough. If D agrees too, B has lost.
+//!
+//! An agent that is proven wrong is removed. One that loses without proof is quarantined, and so is one that loses over
+//! a kind whose results depend on the build of its software. Either way, its results are recalled.
+//!
+//! If no further agent can be asked, the check is [abandoned](abandon). An anchor's result then wins the dispute, or
+//! else that of a majority if the check was required. Failing both, everyone in the dispute is quarantined.
 
 use super::independence::{is_credible, is_independent_of, provider_of};
 use super::trust;

@@ -1,7 +1,13 @@
-//! What becomes of an agent that is contradicted.
+//! What becomes of an agent whose outcome another agent has contradicted.
 //!
-//! A failure is evidence about one job, because the agent may only lack its library. A wrong success is evidence
-//! about the project.
+//! A failure is evidence about one job, because the agent may only lack a library that this job needs. An agent is
+//! *excluded* from a job once it has over twice as many contradictions per success as its peers, and more than two
+//! beyond that. The exclusion lasts at least 30 s, and doubles each time. It never leaves the job with fewer than half
+//! of its agents, because a program that fails at random contradicts every agent.
+//!
+//! A wrong success is evidence about the whole project. An agent that is *outvoted* loses the job's leases, and the
+//! rows that it has computed or confirmed run again. It is also *restricted* to verified work in that project, unless
+//! the difference may be due to its class of CPU or to an erratic program.
 
 use super::verifiers::cpu_class;
 use super::{recall, verdicts, verifiers};

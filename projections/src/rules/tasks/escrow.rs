@@ -1,7 +1,19 @@
-//! The escrow of a metered job, whose cost is not known in advance.
+//! The escrow of a job of tasks, whose cost is not known in advance.
 //!
-//! A task needs a deposit to start, which lasts until its agent first reports on it. From then on, the escrow is kept a
-//! little ahead of the time that it has run. No payment exceeds the escrow, so no limit on credits is ever exceeded.
+//! Reserving each task's whole time limit would be safe, but a thousand tasks with a limit of a day would then need a
+//! thousand days of credits, although each may take a minute. Reserving nothing would let a job run up a debt. So the
+//! escrow is kept just ahead of the time that the tasks have run.
+//!
+//! A task needs a *deposit* to start, which pays for the 3 s until its agent first reports on it. From then on, the hub
+//! knows when the running tasks will have used up the escrow, and at that moment tops it up by up to 30 s of their
+//! time.
+//!
+//! For example, a CPU costs one credit per second, and a job starts two tasks of one CPU. It reserves 6 credits. After
+//! 3 s these are used up, and the job reserves 60 more for the next 30 s. If the project had only 40 credits left, the
+//! job would take a quarter of them, so that all of the project's jobs run out together. Once nothing is left to
+//! reserve, the tasks are stopped and requeued.
+//!
+//! No payment exceeds the escrow, so no limit on credits is ever exceeded.
 
 use crate::cluster::Deadline;
 use crate::jobs::Job;

@@ -1,8 +1,39 @@
-//! Tasks: shards that run the client's own program. See [`TaskAdapter`](crate::adapter::TaskAdapter).
+//! The rules of tasks: shards that run the client's own program. See [`TaskAdapter`](crate::adapter::TaskAdapter).
 //!
-//! A task is what the client submitted, a row or a call, and it is the unit of outcome, retry and cancellation. It ends
-//! in one of three ways: its program has a result, it is abandoned because no attempt produces one, or it is cancelled.
-//! It then gets its row, which is final.
+//! A task is one command line or one Python call. The hub knows neither how long it will take nor what its result
+//! should be, which leads to three differences from a built-in kind:
+//!
+//! * A task is paid for by the time that it takes, from an [`escrow`] that is topped up as it runs ([`metering`]).
+//! * A task has an outcome of its own, and can fail, be retried or be cancelled without its job ([`attempts`],
+//!   [`cancel`]). It ends when it gets its *row*, the record of that outcome ([`rows`]).
+//! * A failure may be the fault of the program or of the machine, and a success may be wrong. The hub finds out by
+//!   running some tasks again on other agents, and letting the agents vote.
+//!
+//! # Voting
+//!
+//! Suppose that task 7 fails on agent A. If the hub believed A, one broken machine would fail every task that it got,
+//! and it would get many, because it is always free. So the hub reruns task 7 on agent B. If the task fails there too,
+//! the program is at fault, and the task has failed. If it succeeds, that success stands, and A has been
+//! *contradicted*.
+//! An agent that is contradicted much more often than the others gets no more of this job's tasks for a while.
+//!
+//! A client can also have successes checked, by asking for verification. The same steps serve both cases:
+//!
+//! 1. [`outcomes`] records how an agent says that its attempt has ended, and decides whether to check that.
+//! 2. [`verifiers`] says which agents may run the task again.
+//! 3. [`verdicts`] decides which result stands.
+//! 4. [`consequences`] deals with the agents that were contradicted.
+//!
+//! A program can recognize a machine and behave differently there on purpose. So a vote on a task never changes an
+//! agent's trust level, and has no effect outside the task's project.
+//!
+//! # Invariants
+//!
+//! * A task has at most one row. Only a verified job replaces rows, and it hides them from the client until it ends.
+//! * No payment exceeds the job's escrow, so no limit on credits is ever exceeded.
+//! * A task that runs [in place](in_place), and may have started, is never run again unless the client has asked for that.
+//!
+//! `hub/docs/explanation/scheduling.md` describes the same rules for users.
 
 pub mod additions;
 pub mod attempts;

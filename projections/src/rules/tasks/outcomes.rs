@@ -1,4 +1,23 @@
-//! Recording reports, and choosing those that need a verifier.
+//! Recording how agents say that tasks have ended, and choosing the outcomes that another agent has to check.
+//!
+//! Checking every outcome would double the cost of a job, and checking none would let one bad machine spoil it. What is
+//! checked depends on whether the client has asked for verification.
+//!
+//! In a **verified job**, every failure is checked. So is an agent's first success in the job, and every success of an
+//! agent that is quarantined, has been outvoted in the project, or whose last check was disputed. Of the remaining
+//! successes, a random sample is checked, at the rate of the job's mode.
+//!
+//! In an **unverified job**, a success always stands. A failure is checked within a budget for each agent: two
+//! failures, and one more for every four tasks for which that agent had the first result. An agent that is contradicted
+//! more often than its peers has all of its failures checked. A failure beyond the budget waits for the verdicts on the
+//! agent's earlier failures, and stands at once if there are none to wait for.
+//!
+//! For example, agent A fails its first three tasks. The first two are rerun on agent B, and the third is *pending*. If
+//! B fails both as well, A is believed, and the third task fails without a rerun. If B succeeds, the third is rerun
+//! too.
+//!
+//! A failure in an unverified job is never checked if the task runs in place, is its job's only task, has already
+//! failed on another agent, or has no other agent to go to.
 
 use super::{interruptions, rows, verdicts, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};

@@ -1,10 +1,48 @@
-//! The projection of retired jobs and of the rows and blobs of tasks: a redb database that every node builds from the log.
+//! The database of retired jobs, `jobs.redb`: the part of the state that grows with history, and so is kept on disk.
 //!
-//! The fold only queues changes, and a thread writes them once a second, so the log never waits for this disk. Readers
-//! see queued changes too, so they neither write nor wait for a write.
+//! A finished job *retires*, by default after ten minutes: it leaves the in-memory state, and its record moves here.
+//! The database also has the *rows* of tasks, which say how each task ended, along with their ended attempts and the
+//! records of their blobs, even while their job is running. Keeping all this in the state would make memory use,
+//! snapshots and restarts grow with history. Every node builds its own database from the log, as a projection.
 //!
-//! The projection records its position in the log, and skips batches that it already has. It may therefore be ahead of
-//! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
+//! Writing the database as each batch is applied would add an fsync to every batch. Applying a batch therefore only
+//! queues its changes in memory, and a thread writes the queue once a second, in one transaction. A [`Reader`] lays the
+//! queued changes over the database, so it sees them at once, and neither writes nor waits for a write. A crash loses
+//! the queue, but the log can supply the changes again. Each transaction stores the database's *position*, the last
+//! batch that it includes, and a batch is queued only if it directly follows the last one stored or queued.
+//!
+//! # Example
+//!
+//! A node that has retired many jobs takes a snapshot at event 8,000. Job 500 retires at event 9,000, and the thread
+//! writes the queue up to event 9,200. Job 600 retires at event 9,300, and the node crashes before the next write.
+//! After the restart, the state is at event 8,000 and the database at 9,200. The node replays the log, skips the
+//! changes up to 9,200, and queues job 600 again. Until the replay reaches 9,000, job 500 is both in the state and in
+//! the database, and the state's version counts: [`RetiredJobs::reinstate`] reads only the jobs that the given state
+//! lacks.
+//!
+//! Had the file been deleted, the new database would be behind the snapshot, and would accept none of those batches.
+//! The node would rebuild it at startup by replaying the whole log or, if that fails, copy it from a peer.
+//!
+//! # Limits and damage
+//!
+//! Once 32,768 changes or 64 MiB of rows are queued, the code that applies batches writes the queue itself. That slows
+//! the log to the speed of the disk, and halts the node if the write fails. The thread, in contrast, retries a failed
+//! write, and writes nothing while less than 32 MiB of disk space is free or the database awaits repair.
+//!
+//! Deleting a job hides it at once, but its rows are purged later, 4,096 per transaction, and only when no other job
+//! reuses them. Every record has a checksum. A read that meets a corrupt record fails and sets the [`Condition`] to
+//! damaged. The node keeps running, and replaces the file with a peer's copy or else with a replay of the log.
+//!
+//! # Invariants
+//!
+//! * The database is made durable before a snapshot is written, so it is never behind this node's snapshots, which do
+//!   not contain it. A snapshot that is sent to a peer carries a dump of the database.
+//! * The database with its queue may be ahead of any state that a caller has read. Read the state first and the
+//!   database second, and expect rows, retirements and deletions that the state does not show yet.
+//! * A change leaves the queue only once it is in the database, and readers copy the queue before they open the
+//!   database, so no reader misses a change.
+//! * The stored position never goes back, except when a recovery of the cluster has discarded events that the database
+//!   includes. A database from another cluster, or whose position contradicts the log, halts the node.
 
 mod damage;
 mod export;

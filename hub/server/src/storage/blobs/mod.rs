@@ -1,13 +1,51 @@
-//! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
+//! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and replicated between nodes outside the log.
 //!
-//! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
-//! committed. A node that lacks a blob fetches it from its peers. `repair.rs` replaces missing and corrupt
-//! files, and `sweep.rs` deletes those that `catalog.rs` does not have. `relay.rs` passes a large blob on while
-//! it is still arriving.
+//! A blob can have 64 GiB, far too much for the Raft log, so the log has only a small `blob.recorded` event. The files
+//! and the event then have to agree without a shared transaction. Recording first could leave an event whose only copy
+//! is lost. Copying first leaves unrecorded files after a failed upload, and whatever deletes those files must spare
+//! the ones that are about to be recorded. [`BlobStore::record`] copies first, and protects the copies with *pins*: a
+//! node does not delete a file while it stores or confirms that file, or for [`SWEEP_GRACE`] (20 s) afterwards.
 //!
-//! Until a blob is recorded, `reservation.rs` holds its share of the quota.
+//! 1. The *origin*, the node that receives the upload, hashes the blob and syncs it to disk (`dir/`). Until the blob is
+//!    recorded, a [`Reservation`] covers its share of the project's quota.
+//! 2. The origin offers the blob to all other voters at once (`peers.rs`). Each receives what it lacks, verifies the
+//!    digest, and confirms. A blob of 4 MiB or more is also passed along a chain of voters while it is still arriving
+//!    (`relay.rs`), but only a direct confirmation counts.
+//! 3. A confirmation is valid for 4 s, and the origin has it renewed every 2 s while it waits. Once a majority of
+//!    voters has the blob, counting the origin if it votes, the origin commits `blob.recorded`. That command times out
+//!    after 10 s, so it ends before any confirmed copy loses its pin. Slower transfers continue in the background.
+//! 4. If the voters have changed meanwhile, or more than 10 s have passed since the majority was reached, the origin
+//!    repeats the replication before it reports success.
 //!
-//! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
+//! # Example
+//!
+//! A client uploads a blob to A, one of five voters. D and E are down. B confirms after 3 s, but C needs 60 s. B's
+//! first pin would have expired by then, so A keeps asking B to confirm again. At 60 s, A, B and C form a majority, and
+//! A records the blob. When D returns, D finds the record in the state and fetches the file. Had C's transfer failed,
+//! the upload would have failed with [`BlobError::NoMajority`], and A and B would have deleted their copies once the
+//! pins had expired.
+//!
+//! # Repair and deletion
+//!
+//! Every node keeps every blob, so the log does not track copies. Two loops compare the disk with the recorded blobs
+//! (`catalog.rs`), normally 5 s apart and only after a change. They follow no events, so downtime needs no special
+//! case.
+//!
+//! * `repair.rs` fetches missing files and replaces those found corrupt, eight at a time. A reader that lacks a blob
+//!   does not wait for the loop, but calls [`BlobStore::fetch`], which asks all peers and downloads from the first that
+//!   has the blob. A blob counts as lost only if every peer has answered that it has no copy.
+//! * `sweep.rs` deletes the files that have neither a record nor a pin.
+//!
+//! With an object store (`bucket/`), an upload to the store takes the place of the majority, and local files are only a
+//! cache. Pins cannot protect a shared store, so `garbage.rs` has its own protocol for deleting from it.
+//!
+//! # Invariants
+//!
+//! * A new blob is durable on a majority of voters, or in the object store, before the log refers to it.
+//! * A node confirms only a copy whose digest has been verified.
+//! * Before the sweeper deletes a file, it waits until this node has applied every `blob.recorded` that the leader has
+//!   accepted, and looks for a record again. It deletes no blob without a leader, in the node's first 20 s, while the
+//!   node serves a backup, or while `jobs.redb`, which records the blobs of tasks, is damaged.
 
 mod bucket;
 mod bucket_maintenance;
