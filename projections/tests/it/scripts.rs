@@ -3,7 +3,7 @@
 //! See `scripts/README.md` for how to write one.
 
 use crate::script::Runner;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Runs a script and returns its text with freshly generated transcripts.
 fn run(text: &str) -> String {
@@ -24,11 +24,18 @@ fn run(text: &str) -> String {
     blocks.join("\n\n") + "\n"
 }
 
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path())
+}
+
 #[test]
 fn every_script_matches_its_transcript() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts");
-    let mut paths: Vec<_> = std::fs::read_dir(&directory).unwrap().map(|e| e.unwrap().path()).collect();
-    paths.retain(|p| p.extension().is_some_and(|e| e == "txt"));
+    let subjects = entries(&directory).filter(|path| path.is_dir());
+    let mut paths: Vec<PathBuf> = subjects.flat_map(|subject| entries(&subject)).collect();
+    let strays: Vec<PathBuf> =
+        entries(&directory).filter(|path| path.extension().is_some_and(|e| e == "txt")).collect();
+    assert!(strays.is_empty(), "move each of these scripts into the folder of its subject: {strays:?}");
     paths.sort();
     assert!(paths.len() >= 15, "only {} scripts in {}", paths.len(), directory.display());
     let mut mismatches = Vec::new();
