@@ -37,7 +37,7 @@ impl Holds {
                 self.implicit.remove(&e.digest);
             }
             Event::JobSubmitted(e) => {
-                if forge_adapters::has_tasks(&e.kind) {
+                if forge_tasks::has_tasks(&e.kind) {
                     self.with_tasks.insert(JobId::from_event(index));
                 }
                 for digest in &e.inputs {

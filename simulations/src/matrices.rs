@@ -6,8 +6,8 @@
 use forge_adapters::blas::result::BlasResult;
 use forge_adapters::blas::spec::Op;
 use forge_adapters::npy::{Dtype, Header};
-use forge_adapters::results::{Document, File};
 use forge_event::Digest;
+use forge_spec::results::{Document, File};
 use serde_json::{Value, json};
 
 /// Number of distinct matrices. There are few, so that jobs often share their inputs, tiles and outputs.

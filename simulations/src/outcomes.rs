@@ -3,9 +3,9 @@
 //! No event says whether a failure is final at once. That is read from the rows, and checked against the events.
 //! Verified jobs are left to the invariant `verified_rows_are_right`.
 
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, RequeueReason, ShardIndex};
 use forge_projections::{RetiredChange, RowOutcome, TaskRow, World};
+use forge_tasks::command::{Outcome, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -84,7 +84,7 @@ impl Outcomes {
 
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), ShardIndex> {
         match event {
-            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) && !e.asks_for_verification() => {
+            Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) && !e.asks_for_verification() => {
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                 self.jobs.insert(
                     JobId::from_event(index),

@@ -81,7 +81,15 @@ fn crates_have_no_forbidden_dependencies() {
         (
             "forge-log",
             "log",
-            &["forge-contract", "forge-projections", "forge-adapters", "forge-protocol", "forge-hub"],
+            &[
+                "forge-contract",
+                "forge-projections",
+                "forge-spec",
+                "forge-tasks",
+                "forge-adapters",
+                "forge-protocol",
+                "forge-hub",
+            ],
             true,
         ),
         ("forge-network", "log/network", &["forge-log", "forge-protocol", "openraft", "redb"], true),

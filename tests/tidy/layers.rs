@@ -22,7 +22,7 @@ const BANS: [Ban; 3] = [
     // A handler may pass the registry on, but may not look up an adapter in it.
     Ban {
         parts: &["ingress/routes/"],
-        words: &["scheduler", "Explainer", "forge_adapters", "adapter", ".newest("],
+        words: &["scheduler", "Explainer", "forge_adapters", "forge_tasks", "adapter", ".newest("],
         fix: "move the query to `records` or `bodies`",
     },
     Ban { parts: &["ingress/"], words: &["JobSubmitted", "TasksAdded"], fix: "work enters only through `submission`" },

@@ -7,10 +7,12 @@ use crate::{Violation, assert_none};
 use std::process::Command;
 
 /// The directory and name of each pure crate.
-pub const PURE: [(&str, &str); 6] = [
+pub const PURE: [(&str, &str); 8] = [
     ("log/event", "forge-event"),
     ("projections/contract", "forge-contract"),
     ("projections", "forge-projections"),
+    ("projections/spec", "forge-spec"),
+    ("projections/tasks", "forge-tasks"),
     ("projections/adapters", "forge-adapters"),
     ("hub/interfaces/protocol", "forge-protocol"),
     ("hub/agent/kernels", "forge-kernels"),

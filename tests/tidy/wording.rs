@@ -6,9 +6,11 @@ use crate::{Violation, assert_none};
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 /// The code whose text can reach the log or any client.
-const NEUTRAL: [&str; 14] = [
+const NEUTRAL: [&str; 16] = [
     "log/event/src/",
     "projections/src/",
+    "projections/spec/src/",
+    "projections/tasks/src/",
     "projections/adapters/src/",
     "hub/interfaces/api/src/",
     "hub/server/src/budget/",

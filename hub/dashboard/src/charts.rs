@@ -2,9 +2,9 @@
 //!
 //! Every chart comes with its data as a table, for screen readers and for copying.
 
-use forge_adapters::results::report::{Chart, Table};
 use forge_charts::time_series::Lines;
 use forge_charts::{percent, plot};
+use forge_spec::results::report::{Chart, Table};
 use maud::{Markup, html};
 
 pub use forge_charts::Scale;

@@ -3,8 +3,8 @@
 //! A form field is named after its JSON pointer in the spec, such as `/params/strike`.
 
 use crate::form::Form;
-use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
 use forge_api::arguments;
+use forge_spec::fields::{Field, Kind, Presence, Type, Variant};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 
@@ -24,7 +24,7 @@ pub struct FormField {
 
 /// Returns whether the form is offered for a kind. Nobody can type the pickles of a Python job.
 pub fn is_offered(kind: &str) -> bool {
-    kind != forge_adapters::python::KIND
+    kind != forge_tasks::python::KIND
 }
 
 /// Returns the kind called `name`, or the default kind.

@@ -1,4 +1,5 @@
-//! The hub's side of each job kind: spec validation, planning, result checks and reduction.
+//! The hub's side of each built-in kind of job: spec validation, planning, result checks and reduction. The [`Registry`]
+//! also has the two kinds with tasks, which are in `forge-tasks`.
 //!
 //! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does
 //! not depend on.
@@ -30,33 +31,25 @@ const _: &str = env!(
 );
 
 pub mod blas;
-mod canonical;
 pub mod cat_model;
 mod check_rng;
 pub mod climate_pca;
-pub mod command;
-pub mod encoding;
 pub mod exact_sum;
-pub mod extensible;
-pub mod faults;
-pub mod features;
 pub mod ffmpeg;
-pub mod fields;
-pub mod json;
 mod memory;
 pub mod monte_carlo;
 pub mod npy;
 pub mod null;
 pub mod number;
-pub mod python;
-pub mod results;
 pub mod shard_results;
 pub mod shard_size;
 pub mod warnings;
 
 use alloc::vec::Vec;
 use forge_contract::adapter::{Adapter, Adapters};
-use results::{Document, ResultFormat};
+use forge_spec::fields;
+use forge_spec::results::{Document, ResultFormat};
+use forge_tasks::{command, python};
 
 /// Everything that this crate provides for one kind of job.
 struct Registration {
@@ -91,16 +84,16 @@ pub fn descriptions() -> Vec<fields::Kind> {
 }
 
 /// Returns the format of a kind's result documents, or `None` for an unknown kind.
+///
+/// # Examples
+/// ```
+/// let format = forge_adapters::result_format("null").expect("a built-in kind");
+/// let summary = (format.summary)(br#"{"kind":"null","format":1,"shards":1000}"#)?;
+/// assert_eq!(summary.to_string(), "1,000 shards");
+/// # Ok::<(), serde_json::Error>(())
+/// ```
 pub fn result_format(kind: &str) -> Option<ResultFormat> {
     find(kind).map(|registered| registered.result)
-}
-
-/// The kinds whose shards are tasks, which run the client's own code.
-pub const TASK_KINDS: [&str; 2] = [command::KIND, python::KIND];
-
-/// Returns whether a kind is one of the [`TASK_KINDS`].
-pub fn has_tasks(kind: &str) -> bool {
-    TASK_KINDS.contains(&kind)
 }
 
 /// The adapters built into this binary.

@@ -2,8 +2,6 @@
 //!
 //! Supports 4- and 8-byte floats, integers and booleans in either byte order. Source: `numpy/lib/_format_impl.py`.
 
-use crate::faults::{FileFault, excerpt};
-use crate::json;
 use crate::number::Number;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,6 +9,8 @@ use alloc::vec::Vec;
 use core::fmt;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::{FileFault, excerpt};
+use forge_spec::json;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -3,12 +3,12 @@
 //! Used by kinds whose results reference blobs that later stages or the reduction read. A shard that was resumed from a
 //! checkpoint has several results, in cell order.
 
-use crate::encoding::{decode, encode};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Accumulator, FinishedStage};
 use forge_event::ShardIndex;
+use forge_spec::encoding::{decode, encode};
 
 /// Approximate memory overhead per result.
 pub const ENTRY_BYTES: usize = 48;

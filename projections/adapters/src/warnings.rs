@@ -3,13 +3,13 @@
 //! A result lists them under `warnings`, each with a count and the location of its first occurrence. With
 //! `"strict": true` in the spec they are errors instead.
 
-use crate::results::format::counted;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
+use forge_spec::results::format::counted;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Kind {

@@ -5,9 +5,6 @@
 use crate::rng::SimRng;
 use crate::setup;
 use forge_adapters::Registry;
-use forge_adapters::command::{TaskResult, TaskValue};
-use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{self, Python, Source};
 use forge_event::{
     AgentId, Capabilities, CommandConsent, DurationMs, Event, Fact, JobId, LeaseId, ProjectConsentSet, Resources,
     Timestamp,
@@ -18,6 +15,9 @@ use forge_projections::adapter::Adapter;
 use forge_projections::genesis::PROJECT;
 use forge_protocol::affinity::Affinity;
 use forge_protocol::{Assign, RunQueue};
+use forge_tasks::command::{TaskResult, TaskValue};
+use forge_tasks::python::record::{self, Status};
+use forge_tasks::python::{self, Python, Source};
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

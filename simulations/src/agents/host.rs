@@ -7,10 +7,10 @@ use crate::network::Endpoint;
 use crate::rest::Caller;
 use crate::trace::Kind;
 use crate::work;
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_agent::session::{Host, ShardEvent};
 use forge_event::{AttemptStatus, DurationMs, FailureCode, LeaseId, Phase, Resources};
 use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue, TaskSample};
+use forge_tasks::command::{Outcome, TaskResult};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -115,7 +115,7 @@ impl SimHost {
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = if !*is_dishonest && assign.kind == "monte_carlo" { Some(checkpoint_at) } else { None };
-            let fetch_ms = if assign.kind == forge_adapters::command::KIND && rng.chance(150) {
+            let fetch_ms = if assign.kind == forge_tasks::command::KIND && rng.chance(150) {
                 rng.between(2_000, 9_000)
             } else {
                 0

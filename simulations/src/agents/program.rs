@@ -2,12 +2,12 @@
 
 use super::SimAgent;
 use crate::rng::SimRng;
-use forge_adapters::command::{self, EarlierCalls, Log, Outcome, Slice, TaskResult, TaskValue};
-use forge_adapters::python::record::{self, Status};
 use forge_event::{Digest, JobId, JobSubmitted, ShardIndex};
 use forge_projections::World;
 use forge_projections::jobs::Independence;
 use forge_protocol::Assign;
+use forge_tasks::command::{self, EarlierCalls, Log, Outcome, Slice, TaskResult, TaskValue};
+use forge_tasks::python::record::{self, Status};
 
 /// A simulated Python worker stops working through its batch of calls after one that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;

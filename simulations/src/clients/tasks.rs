@@ -2,12 +2,12 @@
 //! some.
 
 use super::{Client, Response, submission};
-use forge_adapters::python::Source;
 use forge_event::{
     Dependency, DurationMs, Event, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted, Limits,
     Reuse, Runs, TasksCancelRequested,
 };
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
+use forge_tasks::python::Source;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::Instant;

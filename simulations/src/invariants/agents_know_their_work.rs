@@ -28,7 +28,7 @@ impl Invariant for AgentsKnowTheirWork {
                     let mut needed = vec![format!("{}/{}", e.kind, e.adapter_version)];
                     let options = ["secrets", "volumes"].into_iter().filter(|option| spec[*option][0].is_string());
                     needed.extend(options.map(|option| format!("{}.{option}", e.kind)));
-                    if forge_adapters::has_tasks(&e.kind) && e.asks_for_verification() {
+                    if forge_tasks::has_tasks(&e.kind) && e.asks_for_verification() {
                         needed.push("verify".into());
                     }
                     self.needed.insert(JobId::from_event(index), needed);

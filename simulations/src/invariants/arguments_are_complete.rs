@@ -3,9 +3,9 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::agents::program::value_of;
-use forge_adapters::python::{self, Payload, Python};
 use forge_event::{Digest, Event, JobId};
 use forge_projections::adapter::{Adapter, TaskAdapter};
+use forge_tasks::python::{self, Payload, Python};
 use std::collections::BTreeMap;
 
 #[derive(Default)]

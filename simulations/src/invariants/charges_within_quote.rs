@@ -60,7 +60,7 @@ impl ChargesWithinQuote {
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
         self.payments.apply(index, event);
         if let Event::JobSubmitted(e) = event
-            && !forge_adapters::has_tasks(&e.kind)
+            && !forge_tasks::has_tasks(&e.kind)
         {
             let price = self.payments.tables.last().and_then(|table| Price::of(table, &e.kind));
             let price = price.ok_or_else(|| format!("kind `{}` has no price", e.kind))?;

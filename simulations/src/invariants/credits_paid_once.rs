@@ -53,7 +53,7 @@ impl CreditsPaidOnce {
     fn event(&mut self, index: EventIndex, event: &Event, touched: &mut BTreeSet<JobId>) -> Result<(), String> {
         self.payments.apply(index, event);
         match event {
-            Event::JobSubmitted(e) if e.kind == "blas" || forge_adapters::has_tasks(&e.kind) => {
+            Event::JobSubmitted(e) if e.kind == "blas" || forge_tasks::has_tasks(&e.kind) => {
                 self.uneven_jobs.insert(JobId::from_event(index));
             }
             Event::CreditReleased(CreditReleased { job, amount, .. })

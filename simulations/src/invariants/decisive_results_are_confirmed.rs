@@ -50,7 +50,7 @@ impl DecisiveResultsAreConfirmed {
             (Event::JobSubmitted(e), _)
                 if e.requirements == Requirements::default()
                     && e.verify != Some(Verify::None)
-                    && !forge_adapters::has_tasks(&e.kind) =>
+                    && !forge_tasks::has_tasks(&e.kind) =>
             {
                 self.jobs.insert(JobId::from_event(index), BTreeMap::new());
             }

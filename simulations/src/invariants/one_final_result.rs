@@ -31,7 +31,7 @@ impl OneFinalResult {
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
         match event {
             // Dishonest agents lie about checked tasks, and not every mode is certain to notice.
-            Event::JobSubmitted(e) if !(forge_adapters::has_tasks(&e.kind) && e.asks_for_verification()) => {
+            Event::JobSubmitted(e) if !(forge_tasks::has_tasks(&e.kind) && e.asks_for_verification()) => {
                 self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
                 Ok(())
             }

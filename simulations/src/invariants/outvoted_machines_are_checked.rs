@@ -26,7 +26,7 @@ impl Invariant for OutvotedMachinesAreChecked {
         let throughout = &before & &self.outvoted;
         for (index, event) in batch.batch.events() {
             match event {
-                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) && !e.asks_for_verification() => {
+                Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) && !e.asks_for_verification() => {
                     self.unverified_jobs.insert(JobId::from_event(index));
                 }
                 Event::ShardAssigned(e) if throughout.contains(&e.agent) && self.unverified_jobs.contains(&e.job) => {

@@ -41,7 +41,7 @@ impl Invariant for PayWithinCpuTime {
                 Event::PricesChanged(e) => self
                     .prices
                     .extend(Price::of(e, "command").map(|price| (e.version, price.of_task(1, DurationMs(1000)).0))),
-                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) => {
                     self.jobs.insert(JobId::from_event(index));
                 }
                 Event::LeaseRevoked(e) => self

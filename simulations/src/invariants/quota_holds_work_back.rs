@@ -54,7 +54,7 @@ impl Invariant for QuotaHoldsWorkBack {
             match event {
                 Event::QuotaSet(e) => self.count_max = e.quota.blob_count,
                 Event::ShardAssigned(e) => self.assigned.extend(leases(e)),
-                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) => {
                     self.with_tasks.insert(JobId::from_event(index));
                 }
                 _ => {}

@@ -4,11 +4,11 @@
 use super::{Invariant, Observation, ensure};
 use crate::agents::program::value_of;
 use crate::work;
-use forge_adapters::command::{TaskResult, TaskValue};
-use forge_adapters::python::result::PythonResult;
-use forge_adapters::python::{self, Python};
 use forge_event::{Digest, Event, JobId, ShardIndex, Verify};
 use forge_projections::adapter::TaskAdapter;
+use forge_tasks::command::{TaskResult, TaskValue};
+use forge_tasks::python::result::PythonResult;
+use forge_tasks::python::{self, Python};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ impl Invariant for ResultMatchesOracle {
                     }
                 }
                 Event::JobSucceeded(e)
-                    if self.specs.get(&e.job).is_none_or(|(kind, _)| !forge_adapters::has_tasks(kind)) =>
+                    if self.specs.get(&e.job).is_none_or(|(kind, _)| !forge_tasks::has_tasks(kind)) =>
                 {
                     let spec = self.specs.get(&e.job).cloned().ok_or_else(|| format!("{} is unknown", e.job))?;
                     let whole = || Digest::of(&work::expected_document(&spec.0, &spec.1));

@@ -3,8 +3,8 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
-use forge_adapters::command::TaskResult;
 use forge_event::{Event, JobId, LeaseId, RequeueReason, RevokeReason, ShardIndex};
+use forge_tasks::command::TaskResult;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

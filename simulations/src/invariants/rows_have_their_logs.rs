@@ -3,9 +3,9 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::agents::program::stdout_of;
-use forge_adapters::command::{Slice, TaskResult};
 use forge_event::{Digest, Event, JobId, ShardIndex};
 use forge_projections::{RetiredChange, RowOutcome, TaskRow};
+use forge_tasks::command::{Slice, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]

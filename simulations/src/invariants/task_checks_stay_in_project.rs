@@ -32,7 +32,7 @@ impl Invariant for TaskChecksStayInProject {
             let is_built_in = event.job().is_some_and(|job| !self.jobs_with_tasks.contains(&job));
             has_other_cause |= is_built_in;
             match event {
-                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) => {
                     self.jobs_with_tasks.insert(JobId::from_event(index));
                 }
                 Event::ResultReceived(e) if is_built_in => {

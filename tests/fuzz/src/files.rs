@@ -1,11 +1,11 @@
 //! Targets for the files that clients upload. Each is submitted to the kinds that read such a file on the hub.
 
 use crate::input::{EXPOSURE, FUZZED, Input, TRACKS};
-use forge_adapters::command::Slice;
-use forge_adapters::command::{InputFile, Table};
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::npy;
 use forge_contract::adapter::Blobs;
+use forge_tasks::command::Slice;
+use forge_tasks::command::{InputFile, Table};
 use serde_json::json;
 use std::path::{Component, Path};
 
@@ -15,7 +15,7 @@ pub fn manifest(input: &Input<'_>) -> bool {
         return input.submit("climate_pca", &json!({"manifest": FUZZED, "weights": "none", "modes": 1}));
     }
     let files: Vec<InputFile> =
-        forge_adapters::command::manifest::load(&FUZZED, input).expect("the manifest was accepted");
+        forge_tasks::command::manifest::load(&FUZZED, input).expect("the manifest was accepted");
     for file in &files {
         let is_within =
             |slice: &Slice| input.bytes(&slice.digest).is_ok_and(|bytes| slice.offset + slice.bytes <= bytes);

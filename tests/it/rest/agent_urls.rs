@@ -1,8 +1,8 @@
 //! The signed URLs of an assignment: what they allow, and when they stop working.
 
-use forge_adapters::command::Payload;
 use forge_event::Digest;
 use forge_protocol::BlobAccess;
+use forge_tasks::command::Payload;
 use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, PROJECT, Response, npy_matrix, put_blob};
 use reqwest::Method;
 use serde_json::json;

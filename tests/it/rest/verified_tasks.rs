@@ -1,9 +1,9 @@
 //! Verified tasks: the options that are refused, and agents that claim the right digests without the right bytes.
 
-use forge_adapters::command::{CallHasher, CallSums, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry};
-use forge_adapters::python::record::{self, Status};
 use forge_event::{Digest, ResultOutcome, ResultRejection};
 use forge_protocol::{AgentToHub, HubToAgent, frame};
+use forge_tasks::command::{CallHasher, CallSums, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry};
+use forge_tasks::python::record::{self, Status};
 use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT};
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -14,7 +14,7 @@
 //!     first: 0, count: 10_000, edges: None, sketch: false, tail_lengths: [0; 2], samples: 10_000,
 //! };
 //! let result = monte_carlo::run(&payload.encode(), &mut Bare).expect("a valid payload");
-//! let ShardResult { moments, .. } = forge_adapters::encoding::decode(&result).expect("a valid result");
+//! let ShardResult { moments, .. } = forge_spec::encoding::decode(&result).expect("a valid result");
 //! assert!((moments.sum.rounded_mean(moments.count) - 3.14).abs() < 0.1);
 //! ```
 #![no_std]

@@ -2,11 +2,11 @@
 
 use super::cache::{Entry, Excerpt, WHOLE_BYTES_MAX};
 use super::{ShardBlobs, disk_error};
-use forge_adapters::command::Slice;
 use forge_contract::adapter::Fault;
 use forge_event::Digest;
 use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::message::BlobGrant;
+use forge_tasks::command::Slice;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::fs::File;

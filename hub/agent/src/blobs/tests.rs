@@ -2,12 +2,12 @@
 
 use super::cache::{CHUNK_BYTES, WHOLE_BYTES_MAX};
 use super::*;
-use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
 use forge_contract::adapter::Blobs as _;
 use forge_kernels::host::Stop;
 use forge_protocol::blocks::BLOCK_BYTES;
 use forge_protocol::blocks::BlockHasher;
+use forge_tasks::command::Slice;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::MetadataExt;

@@ -14,7 +14,7 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     // An empty `config.kinds` means all kinds, which have to be spelled out before some can be removed.
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
     if config.kinds.is_empty() && !config.commands.projects.is_empty() {
-        kinds.extend(forge_adapters::TASK_KINDS.map(String::from));
+        kinds.extend(forge_tasks::TASK_KINDS.map(String::from));
     }
     kinds.retain(|kind| !FMA_KINDS.contains(&kind.as_str()));
     if kinds.is_empty() { None } else { Some(kinds) }

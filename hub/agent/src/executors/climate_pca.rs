@@ -7,10 +7,10 @@ use forge_adapters::climate_pca::FILE_FAULTS;
 use forge_adapters::climate_pca::source::Source;
 use forge_adapters::climate_pca::spec::Selection;
 use forge_adapters::climate_pca::stage::Input;
-use forge_adapters::encoding::decode;
 use forge_event::{Digest, FailureCode};
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
+use forge_spec::encoding::decode;
 use std::time::Duration;
 
 /// The reader gets this long for a slab, plus a second per [`READ_RATE_MIN`] bytes of the file.

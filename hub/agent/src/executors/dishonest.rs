@@ -3,10 +3,10 @@
 use super::command::{Commands, attempt_of};
 use super::registry::{BuiltIn, Executor, Registry};
 use crate::attempt::Stream;
-use forge_adapters::command::TaskResult;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_kernels::host::{Host, Stop};
 use forge_kernels::monte_carlo;
+use forge_tasks::command::TaskResult;
 
 /// Simulates with the wrong seed. The result passes every structural check, but is wrong.
 fn simulate_with_other_seed(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
-static TASK_FEATURES: LazyLock<Features> = LazyLock::new(forge_adapters::features::of_tasks);
+static TASK_FEATURES: LazyLock<Features> = LazyLock::new(forge_tasks::features::of_tasks);
 
 /// Runs shards of one kind and version.
 ///

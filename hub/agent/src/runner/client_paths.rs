@@ -4,7 +4,7 @@
 
 use super::message::Mount;
 use super::parents;
-use forge_adapters::command::{ClientPaths, check_path};
+use forge_tasks::command::{ClientPaths, check_path};
 use std::path::Path;
 
 /// The top-level folders of the system and of the sandbox itself.
@@ -57,7 +57,7 @@ fn is_allowed(path: &str, image: Option<&str>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::command::ClientFolder;
+    use forge_tasks::command::ClientFolder;
 
     #[test]
     fn client_path_covers_nothing_that_the_sandbox_has() {

@@ -3,7 +3,7 @@
 use super::message::{self, Context, End, Profile, Ready, Report};
 use super::request::{Action, Isolation, ProcessSpec, on_path};
 use super::{netcdf, platform};
-use forge_adapters::command::checkpoint;
+use forge_tasks::command::checkpoint;
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, Signal, WaitOptions, geteuid, getuid, setrlimit, wait, waitpgid};

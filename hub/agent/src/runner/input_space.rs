@@ -3,9 +3,9 @@
 use super::shared_copies::CopyIndex;
 use super::usage::ENTRY_BYTES;
 use crate::machine::disk;
-use forge_adapters::command::InputFile;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
+use forge_tasks::command::InputFile;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 

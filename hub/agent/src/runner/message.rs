@@ -4,8 +4,8 @@
 //! [`Ready`]. Then it answers each [`Order`] with a [`Report`], which a supervisor wraps in a [`Status`].
 
 use super::request::{Action, Isolation, Limits};
-use forge_adapters::command::ClientPaths;
-use forge_adapters::encoding::{decode, encode};
+use forge_spec::encoding::{decode, encode};
+use forge_tasks::command::ClientPaths;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, FdFlags, fcntl_setfd, retry_on_intr};
 use rustix::net::{

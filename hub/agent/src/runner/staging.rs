@@ -3,9 +3,9 @@
 use super::scratch::unwritable;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::split;
-use forge_adapters::command::{EntryKind, TreeEntry};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::{EntryKind, TreeEntry};
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};

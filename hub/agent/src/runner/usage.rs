@@ -22,7 +22,7 @@ const PROPORTIONAL_FIELDS: [&[&str]; 2] = [&["Pss_Anon:", "SwapPss:"], &["Pss_Sh
 const TICK: Duration = Duration::from_millis(10);
 /// What a directory entry costs besides its contents. Charging for it also limits the number of files.
 pub const ENTRY_BYTES: u64 = 4096;
-const ENTRIES_MAX: usize = 4 * forge_adapters::command::TREE_ENTRIES_MAX;
+const ENTRIES_MAX: usize = 4 * forge_tasks::command::TREE_ENTRIES_MAX;
 /// Enough for most of the files in `/proc` that are read here.
 const PROC_FILE_BYTES: usize = 4096;
 

@@ -4,9 +4,9 @@
 
 use super::listing::if_reachable;
 use super::tree;
-use forge_adapters::command::undeclared::Discarded;
-use forge_adapters::command::{TREE_ENTRIES_MAX, check_path};
 use forge_api::private::GENERATED_MARKERS;
+use forge_tasks::command::undeclared::Discarded;
+use forge_tasks::command::{TREE_ENTRIES_MAX, check_path};
 use rustix::fs::{AtFlags, FileType, Mode, fchmod, statat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

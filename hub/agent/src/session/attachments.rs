@@ -1,9 +1,9 @@
 //! Paces the results that have attachments, so that they cannot crowd out the session's other messages.
 
-use forge_adapters::command::TaskResult;
 use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase};
 use forge_protocol::AttemptOutcome;
 use forge_protocol::limits::ATTACHMENTS_IN_FLIGHT_BYTES;
+use forge_tasks::command::TaskResult;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;

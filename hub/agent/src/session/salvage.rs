@@ -1,8 +1,8 @@
 //! Keeps the logs and the checkpoint of a task that had already stopped when its lease ended.
 
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::LeaseId;
 use forge_protocol::{AgentSession, AttemptOutcome};
+use forge_tasks::command::{Outcome, TaskResult};
 
 /// Returns whether a result is that of a task which did not run to its end.
 pub(crate) fn is_worthwhile(result: &TaskResult) -> bool {

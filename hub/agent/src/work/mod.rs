@@ -18,7 +18,6 @@ use crate::executors::Registry;
 use crate::runner::SandboxPolicy;
 use crate::session::{self, ShardEvent};
 use activity::{FailureLog, ShardCounts};
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, RELEASE, Resources};
 use forge_kernels::host::Stop;
 use forge_protocol::affinity::Affinity;
@@ -26,6 +25,7 @@ use forge_protocol::limits::{DETAIL_BYTES_MAX, PRESENTED_MAX};
 use forge_protocol::log::{LogPart, LogRequest};
 use forge_protocol::message::WorkerGroup;
 use forge_protocol::{Assign, AttemptOutcome, RunQueue, TaskSample};
+use forge_tasks::command::{Outcome, TaskResult};
 use futures::future::BoxFuture;
 use host::{Checkpoints, ShardHost};
 use pool::{Pool, ReadyShard};
@@ -474,7 +474,7 @@ impl Work {
 
     /// Starts queued shards for as long as the next one fits.
     fn start_waiting(&mut self) {
-        let leaves_worker = |assign: &Assign| assign.kind == forge_adapters::python::KIND;
+        let leaves_worker = |assign: &Assign| assign.kind == forge_tasks::python::KIND;
         while let Some(assign) = self.affinity.start_next(&mut self.queue, self.created.elapsed(), leaves_worker) {
             let arrived = self.waiting_tasks.remove(&assign.lease).map_or_else(Instant::now, |(at, _)| at).into_std();
             self.running_file.add(assign.lease);

@@ -3,9 +3,9 @@
 use super::host::ShardHost;
 use crate::attempt::{Attempt, Stream};
 use crate::machine::shortage;
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AttemptNumber, FailureCode};
 use forge_kernels::host::Stop;
+use forge_tasks::command::{Outcome, TaskResult};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 

@@ -2,7 +2,7 @@
 
 use super::input_filter::{InputFilter, NAME_OR_IGNORE, Reason};
 use crate::terminal::fail::{Failure, USAGE};
-use forge_adapters::command::{Axis, Table};
+use forge_tasks::command::{Axis, Table};
 use std::io::Read;
 use std::path::Path;
 

@@ -5,12 +5,12 @@
 use crate::terminal::output::{self, shell_word};
 use bytesize::ByteSize;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use forge_adapters::command::{ClientPaths, TaskOptions};
-use forge_adapters::fields::{Field, Presence, Type, duration};
 use forge_api::fields::Request;
 use forge_api::readable::binary_bytes;
 use forge_api::submit::{JobRequest, VerifyRequest};
 use forge_event::DurationMs;
+use forge_spec::fields::{Field, Presence, Type, duration};
+use forge_tasks::command::{ClientPaths, TaskOptions};
 use serde_json::{Value, json};
 use std::marker::PhantomData;
 

@@ -1,7 +1,7 @@
 //! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
 
-use forge_adapters::command::check_path;
 use forge_api::private::{IGNORE_FILE, holds_credentials, is_version_control, suggests_secret};
+use forge_tasks::command::check_path;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use rustix::fs::{Access, access};

@@ -2,7 +2,7 @@
 
 use super::spec_arguments::{self, placeholder};
 use comfy_table::{ContentArrangement, Table, presets};
-use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
+use forge_spec::fields::{Field, Kind, Presence, Type, Variant};
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -2,11 +2,11 @@
 
 use crate::terminal::fail::Failure;
 use crate::terminal::output::shell_word;
-use forge_adapters::fields::{Field, Kind, Presence, Type, Variant};
 use forge_api::arguments::value;
 use forge_api::readable::digest;
 use forge_event::Digest;
 use forge_projections::adapter::Adapters;
+use forge_spec::fields::{Field, Kind, Presence, Type, Variant};
 use serde_json::{Map, Number, Value};
 use std::path::Path;
 

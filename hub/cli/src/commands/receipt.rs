@@ -142,7 +142,7 @@ pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> Comman
 fn describe_job(job: &JobReceipt) -> Vec<(&'static str, String)> {
     let facts = &job.facts;
     let kind = facts.request.get("kind").and_then(Value::as_str).unwrap_or_default();
-    let total = counted(facts.total, if forge_adapters::has_tasks(kind) { "task" } else { "shard" });
+    let total = counted(facts.total, if forge_tasks::has_tasks(kind) { "task" } else { "shard" });
     let verification = match job.recall {
         Some(_) => "✗ recalled".to_owned(),
         None => format!("{} of {total} confirmed; assurance {}", grouped(facts.confirmed), facts.assurance),

@@ -2,11 +2,11 @@
 
 use crate::arguments::flags;
 use crate::terminal::output::{join, shell_word, to_json};
-use forge_adapters::command::in_place::ENVIRONMENT;
-use forge_adapters::command::{Axis, KIND, Spec, TaskOptions};
-use forge_adapters::python;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{counted, grouped};
+use forge_tasks::command::in_place::ENVIRONMENT;
+use forge_tasks::command::{Axis, KIND, Spec, TaskOptions};
+use forge_tasks::python;
 use serde::Deserialize;
 
 /// Maximum number of values that are shown of one axis.

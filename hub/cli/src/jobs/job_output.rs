@@ -113,7 +113,7 @@ const DETAILS: &[Column<View>] = &[
     column("verification", |view| verification::describe(&view.job).join("\n")),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
     column("digest of", |view| match view.result().and(view.job.tasks()) {
-        Some(_) if view.job.kind == forge_adapters::python::KIND => "output files and return values".into(),
+        Some(_) if view.job.kind == forge_tasks::python::KIND => "output files and return values".into(),
         Some(_) if view.job.verification.is_some() => "output files, and stdout if it is compared".into(),
         Some(_) => "output files and stdout".into(),
         None => String::new(),

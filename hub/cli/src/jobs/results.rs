@@ -2,11 +2,11 @@
 
 use crate::terminal::fail::Failure;
 use crate::terminal::output::warn;
-use forge_adapters::results::report::{Content, Report, Table};
 use forge_api::file::{InputFile, output_name};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_client::{Client, Request};
+use forge_spec::results::report::{Content, Report, Table};
 
 /// Width of the longest bar in a table, in characters.
 const BAR_CHARS: f64 = 30.0;

@@ -3,7 +3,7 @@
 use super::{IDLE_TIMEOUT, RemoteFile, causes};
 use crate::terminal::fail::{Failure, OTHER};
 use anyhow::{anyhow, ensure};
-use forge_adapters::command::TREE_ENTRIES_MAX;
+use forge_tasks::command::TREE_ENTRIES_MAX;
 use futures::{StreamExt, TryStreamExt};
 use object_store::aws::AmazonS3Builder;
 use object_store::buffered::BufWriter;

@@ -2,8 +2,8 @@
 //!
 //! The cache is set-associative, with one small file for each of its 65,536 sets. Losing an entry only costs a download.
 
-use forge_adapters::command::Slice;
 use forge_event::Digest;
+use forge_tasks::command::Slice;
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -4,12 +4,12 @@
 
 use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::join;
-use forge_adapters::command::BATCH_LAUNCHER;
 use forge_api::group::GroupId;
 use forge_api::job::Job;
 use forge_api::task::Task;
 use forge_client::{Client, Request, path};
 use forge_event::ShardId;
+use forge_tasks::command::BATCH_LAUNCHER;
 use serde::Deserialize;
 
 /// Maximum number of candidates listed for an ambiguous name.

@@ -8,7 +8,7 @@ use crate::remote::{RemoteFile, private_folder, unreadable, url};
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
-use forge_adapters::command::software::{ARCHITECTURE, CondaList};
+use forge_tasks::command::software::{ARCHITECTURE, CondaList};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

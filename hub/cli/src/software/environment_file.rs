@@ -1,7 +1,7 @@
 //! Reads what micromamba's solver leaves out of an environment file. Each key is either honoured or reported.
 
 use anyhow::{Context as _, bail, ensure};
-use forge_adapters::command::software::{CondaList, is_task_variable};
+use forge_tasks::command::software::{CondaList, is_task_variable};
 use serde::Deserialize;
 use serde_norway::Value;
 use std::collections::BTreeMap;

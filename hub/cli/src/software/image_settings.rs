@@ -2,7 +2,7 @@
 //!
 //! Source: `config.md` of the OCI Image Format Specification, and Docker's additions to it.
 
-use forge_adapters::command::software::is_task_variable;
+use forge_tasks::command::software::is_task_variable;
 use serde_json::Value;
 
 /// The keys that have no effect on `docker run IMAGE COMMAND` either. The command replaces `Cmd`, and the others

@@ -3,11 +3,11 @@
 use crate::arguments::each::Each;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
-use forge_adapters::command::{Axis, Grid, Table};
 use forge_api::group::{PARAMETER_PREFIX, SIZE_MAX};
 use forge_api::readable::grouped;
 use forge_event::Digest;
 use forge_event::limits::NAME_BYTES_MAX;
+use forge_tasks::command::{Axis, Grid, Table};
 use std::fmt;
 
 /// The varied fields of one job, with their values as in `KEY=VALUE`. An empty value leaves the field at its default.

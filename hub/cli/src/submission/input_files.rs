@@ -3,9 +3,9 @@
 use crate::arguments::{each, spec_arguments};
 use crate::session::{Session, ids};
 use crate::terminal::fail::Failure;
-use forge_adapters::fields::{Kind, Type};
 use forge_client::{Keep, hash_file};
 use forge_event::Digest;
+use forge_spec::fields::{Kind, Type};
 use futures::{StreamExt, TryStreamExt};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +146,7 @@ fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::fields::{list, optional};
+    use forge_spec::fields::{list, optional};
     use serde_json::json;
 
     #[test]

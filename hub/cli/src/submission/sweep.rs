@@ -60,10 +60,10 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
     let variations: Vec<Vec<String>> = combinations.iter().map(Combination::pairs).collect();
     let bodies = request.upload_each(session, &variations).await?;
     let size = combinations.len();
-    if bodies.iter().any(|body| body["kind"] == forge_adapters::command::KIND) {
+    if bodies.iter().any(|body| body["kind"] == forge_tasks::command::KIND) {
         return Err(Failure::usage("a command runs as one job with many tasks").with_fix("use `forge run --each`"));
     }
-    if bodies.iter().any(|body| body["kind"] == forge_adapters::python::KIND) {
+    if bodies.iter().any(|body| body["kind"] == forge_tasks::python::KIND) {
         return Err(Failure::usage("Python calls run as one job with many tasks").with_fix("use `hub.map` in Python"));
     }
 

@@ -5,8 +5,8 @@
 use crate::commands::args::Cli;
 use crate::terminal::fail::{self, Failure};
 use clap::CommandFactory;
-use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_api::{Code, Problem};
+use forge_spec::fields::{Field, Kind, Presence, Type};
 use std::fmt::Write;
 use std::path::Path;
 

@@ -4,7 +4,7 @@ use crate::heatmap::{Panel, Panels};
 use crate::time_series::Lines;
 use crate::{COASTLINES, plot, px};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use forge_adapters::results::report::Chart;
+use forge_spec::results::report::Chart;
 use maud::{Markup, PreEscaped, html};
 
 /// The margin around the drawing. Like all lengths here, it is in pixels.

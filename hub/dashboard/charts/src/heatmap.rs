@@ -4,8 +4,8 @@
 
 use crate::px;
 use forge_adapters::npy::Header;
-use forge_adapters::results::format::{rounded, rounded_to};
-use forge_adapters::results::report::{Heatmaps, OutputFile, non_finite_warnings};
+use forge_spec::results::format::{rounded, rounded_to};
+use forge_spec::results::report::{Heatmaps, OutputFile, non_finite_warnings};
 use maud::{Markup, html};
 use std::io::{Chain, Cursor, Read};
 
@@ -288,7 +288,7 @@ fn degrees(value: f64, negative: &str, positive: &str) -> String {
 mod tests {
     use super::*;
     use forge_adapters::npy::Dtype;
-    use forge_adapters::results::report::{Raster, Report};
+    use forge_spec::results::report::{Raster, Report};
 
     /// Reads one 2 × 2 slice with its last row on top.
     fn read(values: &[f64], bounds: Option<[f64; 4]>) -> Result<Panels, String> {

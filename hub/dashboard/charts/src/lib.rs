@@ -2,7 +2,7 @@
 //!
 //! # Examples
 //! ```
-//! use forge_adapters::results::report::Chart;
+//! use forge_spec::results::report::Chart;
 //!
 //! let chart = Chart { bars: vec![[0.0, 1.0, 3.0], [1.0, 2.0, 5.0]], ..Chart::default() };
 //! let svg = forge_charts::file::chart("Histogram", &chart);

@@ -5,7 +5,7 @@
 
 use crate::scale::{Scale, tick_label};
 use crate::{percent, px};
-use forge_adapters::results::report::{Chart, Series};
+use forge_spec::results::report::{Chart, Series};
 use maud::{Markup, html};
 
 /// Space above the plot area for the name of the y axis, and below it for the x axis.

@@ -1,6 +1,6 @@
 //! Axes and their ticks.
 
-use forge_adapters::results::format::{round_step, rounded_to};
+use forge_spec::results::format::{round_step, rounded_to};
 
 /// The most ticks whose labels fit side by side on a phone.
 const TICKS_MAX: usize = 7;

@@ -3,8 +3,8 @@
 //! A long series is drawn as the means of consecutive rows inside a band of their extremes, so that no peak is lost.
 
 use crate::heatmap::{open, scan};
-use forge_adapters::results::format::{grouped, rounded};
-use forge_adapters::results::report::{Chart, Series, Table, TimeSeries};
+use forge_spec::results::format::{grouped, rounded};
+use forge_spec::results::report::{Chart, Series, Table, TimeSeries};
 use std::io::Read;
 
 /// Maximum number of points in a line.
@@ -109,7 +109,7 @@ impl Lines {
 mod tests {
     use super::*;
     use forge_adapters::npy::{Dtype, Header};
-    use forge_adapters::results::report::Report;
+    use forge_spec::results::report::Report;
 
     /// Reads the first two columns.
     fn read(shape: &[u64], values: impl IntoIterator<Item = f64>) -> Result<Lines, String> {

@@ -2,11 +2,11 @@
 
 use crate::charts;
 use crate::session::Session;
-use forge_adapters::results::format::{estimate, grouped};
-use forge_adapters::results::report::{Chart, Series, Table, Z_95};
 use forge_api::Problem;
 use forge_api::convergence::{Convergence, Estimate};
 use forge_api::job::Job;
+use forge_spec::results::format::{estimate, grouped};
+use forge_spec::results::report::{Chart, Series, Table, Z_95};
 use maud::Markup;
 
 const POINTS_MIN: usize = 3;

@@ -6,10 +6,10 @@ pub mod plot;
 
 use crate::api::with_query;
 use crate::components::{MISSING, label, link, status};
-use forge_adapters::command::number;
 use forge_api::readable::{self, grouped};
 use forge_api::table::{self, Column, Role};
 use forge_api::text;
+use forge_tasks::command::number;
 use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::Value;

@@ -4,9 +4,9 @@
 
 use crate::readable::{binary_bytes, span};
 use crate::remedy::{Suggestion, size};
-use forge_adapters::command::TIME_LIMIT_MAX;
-use forge_adapters::fields::duration;
 use forge_event::DurationMs;
+use forge_spec::fields::duration;
+use forge_tasks::command::TIME_LIMIT_MAX;
 
 /// A task that has used more than this part of a limit was close to being stopped.
 const TIGHT_PERCENT: u128 = 90;

@@ -2,10 +2,10 @@
 
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{self, Request, filled, request};
-use forge_adapters::faults::Faults;
-use forge_adapters::fields::{Type, list};
 use forge_contract::FieldFault;
 use forge_event::{Digest, DurationMs, FailureCode};
+use forge_spec::faults::Faults;
+use forge_spec::fields::{Type, list};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;

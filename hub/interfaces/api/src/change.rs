@@ -2,12 +2,12 @@
 
 use crate::fields::{self, Request, formats, request};
 use crate::submit::{JobRequest, PRIORITY_DEFAULT, amount, request_of};
-use forge_adapters::command::TaskOptions;
-use forge_adapters::faults::Faults;
-use forge_adapters::fields::{Field, Presence, Type, duration, list, optional};
 use forge_contract::FieldFault;
 use forge_event::limits::{CANCELLED_TASKS_MAX, OPEN_JOB_TASKS_MAX};
 use forge_event::{FailureCode, JobChange, JobId, JobLimit, JobSubmitted, Reuse};
+use forge_spec::faults::Faults;
+use forge_spec::fields::{Field, Presence, Type, duration, list, optional};
+use forge_tasks::command::TaskOptions;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -162,7 +162,7 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let mut faults = Faults::default();
     match spec_patch.remove("spec").unwrap_or_default() {
         Value::Null => {}
-        Value::Object(corrected) if job.kind == forge_adapters::python::KIND => spec_patch.extend(corrected),
+        Value::Object(corrected) if job.kind == forge_tasks::python::KIND => spec_patch.extend(corrected),
         _ => {
             let detail = "must be an object, and applies only to Python jobs";
             faults.add("/spec", FailureCode::NotApplicable, detail, "omit it, or submit a new job");
@@ -248,7 +248,7 @@ impl AddTasksRequest {
             ["batch_size", "workdir", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
-                || (job.kind == forge_adapters::command::KIND && matches!(name.as_str(), "packages" | "python"))
+                || (job.kind == forge_tasks::command::KIND && matches!(name.as_str(), "packages" | "python"))
         });
         let mut request = json!({"kind": job.kind, "spec": inherited});
         merge(&mut request["spec"], &self.spec);

@@ -2,14 +2,14 @@
 
 use crate::fields::formats::{self, format, valid};
 use crate::fields::{Request, request};
-use forge_adapters::command::{Spec, comparison};
-use forge_adapters::faults::Faults;
-use forge_adapters::fields::{self, Type};
 use forge_contract::FieldFault;
 use forge_contract::adapter::Adapter;
 use forge_contract::limits::is_dependency_folder;
 use forge_event::limits::{DEPENDENCIES_MAX, NAME_BYTES_MAX};
 use forge_event::{Dependency, FailureCode, JobId, JobSubmitted, Reuse};
+use forge_spec::faults::Faults;
+use forge_spec::fields::{self, Type};
+use forge_tasks::command::{Spec, comparison};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;

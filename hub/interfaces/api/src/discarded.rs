@@ -3,7 +3,7 @@
 use crate::readable::grouped;
 use crate::remedy::{self, Suggestion};
 use crate::text;
-use forge_adapters::command::undeclared::{Discarded, IN_HOME, OUTSIDE};
+use forge_tasks::command::undeclared::{Discarded, IN_HOME, OUTSIDE};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
@@ -122,7 +122,7 @@ impl DiscardedSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::command::Pattern;
+    use forge_tasks::command::Pattern;
 
     #[test]
     fn suggested_pattern_is_harmless_and_matches_its_file() {

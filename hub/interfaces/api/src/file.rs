@@ -3,8 +3,8 @@
 //! Names are not part of a spec or a result document, so they never affect a result.
 
 use crate::text;
-use forge_adapters::results::report::{OutputFile, Report};
 use forge_event::limits::NAME_BYTES_MAX;
+use forge_spec::results::report::{OutputFile, Report};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -2,7 +2,7 @@
 
 use crate::resources::Resources;
 use crate::tree::FileEntry;
-use forge_adapters::command::Spec;
+use forge_tasks::command::Spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;

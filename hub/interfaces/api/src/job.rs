@@ -355,7 +355,7 @@ impl Job {
 }
 
 fn has_tasks(kind: &str) -> bool {
-    [forge_adapters::command::KIND, forge_adapters::python::KIND].contains(&kind)
+    [forge_tasks::command::KIND, forge_tasks::python::KIND].contains(&kind)
 }
 
 /// The query parameters that select jobs.

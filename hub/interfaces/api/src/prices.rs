@@ -3,12 +3,12 @@
 use crate::fields::formats::{format, valid};
 use crate::fields::{self, Request, request};
 use core::ops::RangeInclusive;
-use forge_adapters::faults::{Faults, excerpt, suggestion};
-use forge_adapters::fields::{Type, list};
 use forge_contract::ledger::Price;
 use forge_contract::{Adapters, FieldFault};
 use forge_event::limits::WORDS_MAX;
 use forge_event::{Credits, FailureCode, PricesChanged, Rate};
+use forge_spec::faults::{Faults, excerpt, suggestion};
+use forge_spec::fields::{Type, list};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;

@@ -1,14 +1,14 @@
 //! Human-readable formatting of durations, amounts and values for the CLI and the dashboard.
 
-use forge_adapters::fields::{Field, duration};
 use forge_event::Credits;
+use forge_spec::fields::{Field, duration};
 use serde_json::Value;
 use std::borrow::Cow;
 
 pub use forge_contract::units::size as binary_bytes;
 pub use forge_contract::units::span;
 
-pub use forge_adapters::results::format::{counted, grouped, rounded, rounded_to};
+pub use forge_spec::results::format::{counted, grouped, rounded, rounded_to};
 
 /// Formats a latency given in seconds like [`span`], but with one decimal place below 10 ms: `0.4 ms`.
 pub fn latency(seconds: f64) -> String {

@@ -177,7 +177,7 @@ pub struct JobFacts {
 /// The fingerprint of a folder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Files {
-    /// Computed like a [tree's digest](forge_adapters::command::tree_digest), but without executable bits and empty
+    /// Computed like a [tree's digest](forge_tasks::command::tree_digest), but without executable bits and empty
     /// folders, which archives and repositories tend to lose.
     pub digest: Digest,
     /// The number of files and links.

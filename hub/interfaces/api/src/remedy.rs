@@ -6,13 +6,13 @@
 use crate::job::Job;
 use crate::readable::shell_word;
 use crate::task::Cause;
-use forge_adapters::command::{Spec, TIME_LIMIT_MAX};
-use forge_adapters::fields::duration;
 use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
 use forge_event::{
     CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, ShardIndex,
 };
+use forge_spec::fields::duration;
+use forge_tasks::command::{Spec, TIME_LIMIT_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
@@ -181,7 +181,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
                 ),
             ]
         }
-        Failure::Unconfirmed if forge_adapters::has_tasks(&job.submitted.kind) => of_cause(Cause::Unconfirmed),
+        Failure::Unconfirmed if forge_tasks::has_tasks(&job.submitted.kind) => of_cause(Cause::Unconfirmed),
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
             row!("see what the agents reported", "forge logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),

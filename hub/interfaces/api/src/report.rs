@@ -1,7 +1,7 @@
 //! Turns a job's result document into the report that clients display.
 
 use crate::job::Job;
-use forge_adapters::results::report::Report;
+use forge_spec::results::report::Report;
 use serde_json::{Map, Value};
 
 /// The label in which a client lists the metadata of a job's inputs that it could not send, such as row names.

@@ -6,7 +6,6 @@
 use crate::fields::formats::{self, id, line, valid, valid_duration};
 use crate::fields::{Request, filled, request};
 use crate::text;
-use forge_adapters::fields::{Type, list};
 use forge_contract::FieldFault;
 use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
@@ -15,6 +14,7 @@ use forge_event::{
     PayoutRequested, ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet,
     ReviewSettled, Scope, Timestamp, TrustLevel, TrustLevelRequested, UserRole,
 };
+use forge_spec::fields::{Type, list};
 use serde_json::Value;
 use std::sync::LazyLock;
 

@@ -2,10 +2,10 @@
 
 use crate::fields::formats::{self, valid_duration};
 use crate::fields::{Request, request};
-use forge_adapters::fields::Type;
 use forge_contract::FieldFault;
 use forge_contract::limits::RETENTION_MS;
 use forge_event::{DurationMs, ProjectId, ProjectRetentionSet, RetentionChanged};
+use forge_spec::fields::Type;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

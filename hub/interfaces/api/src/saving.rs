@@ -5,8 +5,8 @@
 use crate::private::{GENERATED_MARKERS, IGNORE_FILE, is_version_control};
 use crate::task::TaskOutput;
 use crate::tree::{FileEntry, FileType};
-use forge_adapters::command::{EntryKind, Pattern, TreeEntry, tree_digest};
 use forge_event::Digest;
+use forge_tasks::command::{EntryKind, Pattern, TreeEntry, tree_digest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;

@@ -6,9 +6,6 @@
 use crate::dependency::{self, DependencyRequest};
 use crate::fields::formats::{self, format, line, valid, valid_duration};
 use crate::fields::{self, Request, filled, request};
-use forge_adapters::command::TaskOptions;
-use forge_adapters::faults::{Faults, did_you_mean, excerpt};
-use forge_adapters::fields::{Field, Type, list, optional};
 use forge_contract::adapter::{Adapter, CheckedSpec, whole_number};
 use forge_contract::export::{VerifyMode, canonical_request};
 use forge_contract::limits::QUORUM_COPIES_MAX;
@@ -18,6 +15,9 @@ use forge_event::{
     Credits, FailureCode, Gpus, JobGroup, JobLimit, JobSubmitted, LimitUnit, Limits, ProjectId, Requirements, Reuse,
     UserId, Verify, limits,
 };
+use forge_spec::faults::{Faults, did_you_mean, excerpt};
+use forge_spec::fields::{Field, Type, list, optional};
+use forge_tasks::command::TaskOptions;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 

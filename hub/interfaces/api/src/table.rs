@@ -10,8 +10,8 @@ use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, credits, rounded_to, span};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
 use crate::task_verification::Assurance;
-use forge_adapters::command::number;
-use forge_adapters::results::format::supported;
+use forge_spec::results::format::supported;
+use forge_tasks::command::number;
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -11,10 +11,10 @@ use crate::set_aside::AgentFailure;
 use crate::task_verification::Assurance;
 use crate::text;
 use crate::tree::FileEntry;
-use forge_adapters::command::{
+use forge_event::named;
+use forge_tasks::command::{
     Outcome, Outputs, PATH_BYTES_MAX, TREE_ENTRIES_MAX, TaskList, TaskResult, TreeEntry, tree_digest,
 };
-use forge_event::named;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;

@@ -21,7 +21,7 @@ pub fn day_or_time(text: &str) -> Result<Timestamp, &'static str> {
     time(text).or_else(|_| day()).map_err(|_| "expected a date or timestamp such as 2026-11-23 or 2026-11-23T10:14:03Z")
 }
 
-pub use forge_adapters::fields::duration::parse as duration;
+pub use forge_spec::fields::duration::parse as duration;
 
 /// Formats a duration in whole seconds if possible, otherwise in milliseconds: `90s`, `1500ms`.
 pub fn show_duration(span: DurationMs) -> String {
@@ -60,7 +60,7 @@ pub fn clean(text: &str, bytes_max: usize) -> String {
 pub fn near_miss(name: &str, known: &[&str]) -> Option<String> {
     let lowercase = name.to_lowercase();
     let longer = known.iter().copied().find(|known| known.to_lowercase().starts_with(&lowercase));
-    longer.or_else(|| forge_adapters::faults::nearest(name, known)).map(|near| format!("did you mean `{near}`?"))
+    longer.or_else(|| forge_spec::faults::nearest(name, known)).map(|near| format!("did you mean `{near}`?"))
 }
 
 #[cfg(test)]

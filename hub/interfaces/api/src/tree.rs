@@ -1,7 +1,7 @@
 //! The entries of a job's input tree and of a task's output tree.
 
-use forge_adapters::command::{EntryKind, TreeEntry};
 use forge_event::named;
+use forge_tasks::command::{EntryKind, TreeEntry};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

@@ -2,8 +2,8 @@
 
 use crate::fields::{Request, request};
 
-use forge_adapters::fields::{Type, optional};
 use forge_event::{VerificationChanged, VerificationSetting};
+use forge_spec::fields::{Type, optional};
 
 use forge_contract::FieldFault;
 use serde::{Deserialize, Serialize};

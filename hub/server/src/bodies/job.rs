@@ -1,6 +1,5 @@
 //! Jobs, their progress and their results.
 
-use forge_adapters::fields::duration;
 use forge_api::checkpoint::Resumption;
 use forge_api::explain::Reason;
 use forge_api::file::{InputFile, OCTET_STREAM};
@@ -16,6 +15,7 @@ use forge_projections::explain::{Explainer, Supplies, message};
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
+use forge_spec::fields::duration;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 
@@ -161,7 +161,7 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let is_partial = usage.count < job.shard_count;
     // Commands that are added to an open job each have their own resource requirements. No single suggestion would fit
     // all of them, so such a job gets none.
-    let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_adapters::command::KIND;
+    let is_mixed = tasks.additions.is_some() && job.submitted.kind == forge_tasks::command::KIND;
     if is_partial || is_mixed || tasks.counts.failed >= tasks.counts.succeeded {
         return None;
     }
@@ -294,7 +294,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     {
         Some(summary)
     } else {
-        result.summary.as_deref().and_then(forge_adapters::encoding::decode)
+        result.summary.as_deref().and_then(forge_spec::encoding::decode)
     };
     Some(JobResult {
         digest: result.digest.to_string(),

@@ -1,12 +1,12 @@
 //! The tasks of `command` and `python` jobs.
 
-use forge_adapters::command::{Log, TaskList, TaskResult, TaskValue};
 use forge_api::discarded::DiscardedFiles;
 use forge_api::remedy::{self, Suggestion};
 use forge_api::task::{Cause, Task, TaskFailure};
 use forge_event::Abandonment;
 use forge_projections::explain::message;
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
+use forge_tasks::command::{Log, TaskList, TaskResult, TaskValue};
 use serde_json::Value;
 
 /// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`

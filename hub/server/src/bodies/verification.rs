@@ -68,7 +68,7 @@ fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
     if empty > 0 {
         phrases.push(format!("{} produced nothing to compare", grouped(empty)));
     }
-    let is_command = job.submitted.kind == forge_adapters::command::KIND;
+    let is_command = job.submitted.kind == forge_tasks::command::KIND;
     if is_command && job.tasks().is_some_and(|tasks| tasks.policy.is_stdout_a_log) {
         phrases.push("stdout not compared".into());
     }

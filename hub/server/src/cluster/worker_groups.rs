@@ -2,11 +2,11 @@
 
 use super::peers::Peers;
 use crate::handle::Hub;
-use forge_adapters::python::{WORKER_GROUP_SYNTAX, is_worker_group};
 use forge_api::Problem;
 use forge_event::{AgentId, JobId, NodeId, ProjectId};
 use forge_projections::World;
 use forge_protocol::message::WorkerGroup;
+use forge_tasks::python::{WORKER_GROUP_SYNTAX, is_worker_group};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 

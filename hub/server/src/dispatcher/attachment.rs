@@ -1,10 +1,10 @@
 //! The logs, files and values that arrive with a task's result. They are checked like a blob before they are stored.
 
 use bytes::Bytes;
-use forge_adapters::command::{TaskResult, check_stored};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, NoBlobs};
 use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
+use forge_tasks::command::{TaskResult, check_stored};
 
 /// The contents of the only blob that a result names. Cheap to clone.
 #[derive(Clone)]
@@ -68,7 +68,7 @@ impl Blobs for WithAttachment<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::command::{Log, Outcome, Slice};
+    use forge_tasks::command::{Log, Outcome, Slice};
 
     #[test]
     fn result_must_name_all_of_its_attachment_and_nothing_else() {

@@ -9,11 +9,11 @@ use crate::budget::{Class, Lane, Meter};
 use crate::records;
 use crate::storage::blobs::{Operation, Owner, View};
 use axum::http::Method;
-use forge_adapters::command::{self, Command, InputAccess, Payload, Slice};
 use forge_api::{Code, Problem};
 use forge_event::{Digest, FailureCode, LeaseId};
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault};
+use forge_tasks::command::{self, Command, InputAccess, Payload, Slice};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 

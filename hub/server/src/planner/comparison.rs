@@ -5,11 +5,11 @@ use super::effect::Context;
 use crate::records::job_files::FinishedJob;
 use crate::records::tasks::StoredTasks;
 use crate::storage::blobs::{Owner, View};
-use forge_adapters::command::comparison::{Change, Planned};
 use forge_event::{Digest, JobId, KeyId, ShardIndex, TaskChange};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Fault, MemoryCause};
 use forge_projections::jobs::{Job, Reused};
+use forge_tasks::command::comparison::{Change, Planned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

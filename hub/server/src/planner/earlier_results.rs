@@ -3,9 +3,9 @@
 use super::effect::Context;
 use crate::records::job_files::FinishedJob;
 use crate::records::tasks::StoredTasks;
-use forge_adapters::command::{ClientPaths, InputFile, Spec, TreeEntry, manifest, tree_digest};
 use forge_event::{Digest, JobId};
 use forge_projections::adapter::{Fault, MemoryCause};
+use forge_tasks::command::{ClientPaths, InputFile, Spec, TreeEntry, manifest, tree_digest};
 use std::collections::BTreeSet;
 
 /// Maximum number of runs that are searched. A file that an older one has created counts as the user's.

@@ -6,7 +6,6 @@ use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
 use crate::records::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
-use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::{
     Dependency, Digest, EffectFailure, EventIndex, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
@@ -14,6 +13,7 @@ use forge_event::{
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
 use forge_projections::jobs::JobState;
 use forge_projections::{Command, CommandError, Committed, Rejection, rules};
+use forge_tasks::command::TREE_ENTRIES_MAX;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;

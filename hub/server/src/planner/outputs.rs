@@ -2,11 +2,12 @@
 
 use crate::bodies;
 use crate::handle::Hub;
-use forge_adapters::{encoding, result_format};
+use forge_adapters::result_format;
 use forge_api::file::output_name;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, JobId};
 use forge_projections::adapter::{Blobs, Fault, Metadata};
+use forge_spec::encoding;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 

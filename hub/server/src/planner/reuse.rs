@@ -10,7 +10,6 @@ use super::inputs::commit;
 use crate::blocking::block_on;
 use crate::records::job_files::FinishedJob;
 use crate::records::tasks::{StoredTasks, unreadable_job};
-use forge_adapters::command::comparison::Change;
 use forge_event::{
     ChangedTasks, EffectFailure, Fact, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex,
     TaskChange, TasksReused, Verify,
@@ -19,6 +18,7 @@ use forge_projections::adapter::{Fault, Plan};
 use forge_projections::jobs::{Job, Lineage};
 use forge_projections::verification::Verification;
 use forge_projections::{Rejection, TaskRow};
+use forge_tasks::command::comparison::Change;
 use std::collections::BTreeSet;
 
 /// Maximum number of tasks in either job of a comparison, which has to end within the time limit of an effect.

@@ -8,7 +8,6 @@ use crate::budget::Meter;
 use crate::handle::retired::Reader;
 use crate::requester::Requester;
 use crate::storage::blobs::View;
-use forge_adapters::faults::excerpt;
 use forge_api::group::{Group, GroupId, GroupSummary, JOBS_MAX};
 use forge_api::{Code, Problem};
 use forge_event::{Credits, JobId, ProjectId};
@@ -16,6 +15,7 @@ use forge_projections::World;
 use forge_projections::adapter::Blobs;
 use forge_projections::explain::Supplies;
 use forge_projections::jobs::{Job, JobState};
+use forge_spec::faults::excerpt;
 use std::collections::BTreeMap;
 use std::io;
 

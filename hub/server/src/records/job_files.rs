@@ -4,13 +4,13 @@ use super::tasks::plans::{TaskPlans, tasks_of};
 use super::tasks::{StoredTasks, unreadable_job};
 use crate::bodies;
 use crate::handle::Hub;
-use forge_adapters::command::{EntryKind, Slice, TaskList, TaskResult, TaskValue, merge_changes};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
 use forge_event::{Digest, FailureCode, JobId};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry};
 use forge_projections::jobs::{Job, JobResult, JobState};
 use forge_projections::{RowOutcome, TaskRow};
+use forge_tasks::command::{EntryKind, Slice, TaskList, TaskResult, TaskValue, merge_changes};
 use serde_json::Value;
 
 /// Smaller values are copied into a common blob, which costs less than a download for each.

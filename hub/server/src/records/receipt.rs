@@ -7,7 +7,6 @@ use crate::bodies;
 use crate::budget::Meter;
 use crate::requester::Requester;
 use crate::storage::blobs::View;
-use forge_adapters::command::TreeEntry;
 use forge_api::file::output_name;
 use forge_api::job::Job;
 use forge_api::receipt::{About, FileSet, Files, JobReceipt, Receipt};
@@ -18,6 +17,7 @@ use forge_projections::adapter::Blobs;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::JobResult;
 use forge_projections::{RetiredChange, World};
+use forge_tasks::command::TreeEntry;
 
 /// Returns a job's receipt, to be signed.
 ///

@@ -8,13 +8,13 @@ use crate::budget::Meter;
 use crate::handle::Hub;
 use crate::requester::Requester;
 use crate::storage::blobs::{Owner, View};
-use forge_adapters::command::manifest;
 use forge_api::{Code, Problem};
 use forge_event::limits::INPUT_PATH_BYTES_MAX;
 use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId, UserId};
 use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault};
 use forge_projections::demand::Demand;
 use forge_projections::{FieldFault, rules};
+use forge_tasks::command::manifest;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 

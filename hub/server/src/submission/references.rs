@@ -6,14 +6,14 @@ use crate::handle::Hub;
 use crate::records;
 use crate::records::job_files::FinishedJob;
 use crate::storage::blobs::View;
-use forge_adapters::command::EntryKind;
-use forge_adapters::faults::{excerpt, suggestion};
 use forge_api::dependency::output_reference;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, FailureCode, JobId, JobSubmitted, KeyId, ProjectId, Scope, limits};
 use forge_projections::adapter::{Blobs, Fault, TreeEntry};
 use forge_projections::jobs::JobState;
 use forge_projections::{Adapters, FieldFault, Rejection, Remedy, World, rules};
+use forge_spec::faults::{excerpt, suggestion};
+use forge_tasks::command::EntryKind;
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -6,11 +6,11 @@ use super::{Submitter, replace_spec};
 use crate::budget::Meter;
 use crate::requester::Requester;
 use crate::storage::blobs::{Owner, View};
-use forge_adapters::command::variables::{self, HIDDEN, Variables};
-use forge_adapters::encoding;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, JobId, JobSubmitted};
 use forge_projections::jobs::Job;
+use forge_spec::encoding;
+use forge_tasks::command::variables::{self, HIDDEN, Variables};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ struct Environment {
 
 impl Environment {
     fn of(fact: &JobSubmitted) -> Environment {
-        if !forge_adapters::has_tasks(&fact.kind) {
+        if !forge_tasks::has_tasks(&fact.kind) {
             return Environment::default();
         }
         serde_json::from_slice(&fact.spec).unwrap_or_default()

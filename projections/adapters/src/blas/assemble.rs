@@ -3,7 +3,6 @@
 use super::gemm::{length, pieces};
 use super::grid::Grid;
 use super::payload::TileResult;
-use crate::encoding::decode;
 use crate::npy::{Dtype, Header};
 use crate::shard_results::ShardResults;
 use alloc::vec;
@@ -11,6 +10,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, MemoryCause};
 use forge_event::Digest;
+use forge_spec::encoding::decode;
 
 /// Buffer size for output rows.
 const BUFFER_BYTES: u64 = 8 << 20;

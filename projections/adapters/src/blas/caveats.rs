@@ -8,14 +8,14 @@ use super::gemm::{length, pieces};
 use super::payload::Product;
 use super::spec::dtype_name;
 use super::view::MatrixView;
-use crate::faults::FileFault;
 use crate::npy::Dtype;
-use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
+use forge_spec::faults::FileFault;
+use forge_spec::results::format::counted;
 
 /// Side of the blocks in which the two triangles are compared.
 const BLOCK_SIDE: u64 = 512;

@@ -1,8 +1,8 @@
 //! The fields of a `blas` spec.
 
 use super::spec::{DTYPES, OPS, TILE_SIDE_MAX};
-use crate::fields::{Kind, Type, list, number, optional, required, with_default};
 use alloc::vec;
+use forge_spec::fields::{Kind, Type, list, number, optional, required, with_default};
 use serde_json::json;
 
 /// Describes the fields of this kind's spec, for validation and documentation.

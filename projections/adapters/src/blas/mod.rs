@@ -23,12 +23,7 @@ pub mod spec;
 mod verify;
 pub mod view;
 
-use crate::canonical::{canonical, parse_checked};
-use crate::encoding::{decode, encode};
-use crate::faults::{Faults, FileFault};
-use crate::json;
 use crate::npy::Header;
-use crate::results::Document;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::format;
@@ -40,6 +35,11 @@ use forge_contract::adapter::{
     PlanHints, Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_spec::canonical::{canonical, parse_checked};
+use forge_spec::encoding::{decode, encode};
+use forge_spec::faults::{Faults, FileFault};
+use forge_spec::json;
+use forge_spec::results::Document;
 use grid::Grid;
 use payload::{Payload, TileResult};
 use result::BlasResult;

@@ -1,15 +1,15 @@
 //! The result document of a `blas` job.
 
 use super::spec::{DTYPES, OPS, Op};
-use crate::fields::{Field, Type, required};
 use crate::npy::Dtype;
-use crate::results::format::grouped;
-use crate::results::report::{Content, Heatmaps, Raster, Report, Summary};
-use crate::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, Type, required};
+use forge_spec::results::format::grouped;
+use forge_spec::results::report::{Content, Heatmaps, Raster, Report, Summary};
+use forge_spec::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

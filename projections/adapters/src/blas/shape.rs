@@ -3,12 +3,12 @@
 use super::payload::Product;
 use super::spec::{Op, Spec};
 use super::view::MatrixView;
-use crate::faults::Faults;
 use crate::npy::{Dtype, Header};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::Faults;
 
 /// Maximum size of the output's entries, which is also the limit for an uploaded file.
 const OUTPUT_BYTES_MAX: u64 = 64 << 30;

@@ -1,11 +1,11 @@
 //! The spec of a `blas` job.
 
 use super::fields::describe;
-use crate::faults::Faults;
 use crate::npy::Dtype;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::Faults;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

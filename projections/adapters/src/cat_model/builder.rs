@@ -126,7 +126,7 @@ impl Builder {
         if is_new {
             return Ok(());
         }
-        let shown = crate::faults::excerpt(id);
+        let shown = forge_spec::faults::excerpt(id);
         let detail = format!("duplicate track `{shown}`; track IDs must be unique and each track's rows contiguous");
         Err(fault(line, FailureCode::DuplicateTrack, &detail))
     }

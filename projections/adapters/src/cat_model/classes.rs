@@ -4,7 +4,6 @@ use super::formats::Files;
 use super::header::{Header, normalized};
 use super::table::{Row, fault, is_missing};
 use super::texts::END;
-use crate::faults::excerpt;
 use crate::warnings::Warnings;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -12,6 +11,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::excerpt;
 
 /// Separates the values of a group's columns in its label. The table parser rejects files that contain it.
 pub const SEPARATOR: &str = "\x1f";

@@ -2,10 +2,10 @@
 
 use super::ensemble::Ensemble;
 use crate::exact_sum::{Sum, total};
-use crate::results::report::Z_95;
 use crate::shard_size::largest_fit;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
+use forge_spec::results::report::Z_95;
 
 /// Number of batches for the batch-means standard error of TVaR.
 pub const BATCHES: usize = 10;
@@ -275,8 +275,8 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
 mod tests {
     use super::*;
     use crate::cat_model::spec::Spec;
-    use crate::faults::Faults;
     use forge_event::Digest;
+    use forge_spec::faults::Faults;
 
     #[test]
     fn return_periods_are_exact_with_ties_and_equal_rates() {

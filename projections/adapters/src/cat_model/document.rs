@@ -11,13 +11,13 @@ use super::result::{CatModelResult, Loss, Losses, TailLoss};
 use super::spec::Spec;
 use super::texts::END;
 use crate::exact_sum::total_of_products;
-use crate::results::format::{counted, percent};
-use crate::results::{Document, Float};
 use crate::shard_results::ShardResults;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage};
+use forge_spec::results::format::{counted, percent};
+use forge_spec::results::{Document, Float};
 
 /// If the tracks span at least this many years, a much larger `years` in the spec produces a warning.
 const SPAN_YEARS_MIN: f64 = 10.0;

@@ -2,12 +2,12 @@
 
 use super::formats::TrackBlob;
 use super::tracks::ID_BYTES;
-use crate::json::write;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::json::write;
 
 /// Size of an encoded row.
 pub const ROW_BYTES: usize = 36;

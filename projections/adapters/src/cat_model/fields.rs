@@ -5,10 +5,10 @@ use super::spec::{
     CURVES_MAX, GROUP_COLUMNS_MAX, MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX,
 };
 use super::tracks::TRACKS_MAX;
-use crate::fields::{Entries, Kind, Type, between, list, optional, required, with_default};
 use alloc::boxed::Box;
 use alloc::vec;
 use core::f64::consts::PI;
+use forge_spec::fields::{Entries, Kind, Type, between, list, optional, required, with_default};
 use serde_json::json;
 
 /// Describes the fields of this kind's spec, for validation and documentation.

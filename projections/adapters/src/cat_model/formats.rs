@@ -7,12 +7,12 @@ use super::terms::STEP_BYTES;
 use super::texts::Texts;
 use super::tracks::{ID_BYTES, NODE_BYTES};
 use super::vulnerability::Vulnerability;
-use crate::encoding;
 use crate::shard_size::EqualShards;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
+use forge_spec::encoding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

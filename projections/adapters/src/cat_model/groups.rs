@@ -15,14 +15,14 @@ use super::result::{CatModelResult, Group};
 use super::spec::Spec;
 use super::texts::{END, Texts};
 use crate::exact_sum::total;
-use crate::json::write;
-use crate::results::Float;
 use crate::shard_results::ShardResults;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::json::write;
+use forge_spec::results::Float;
 use serde::{Deserialize, Serialize};
 
 /// Size of an encoded [`Record`].

@@ -1,13 +1,13 @@
 //! The header of a table: finds columns by name.
 
 use super::table::{Row, fault, is_data};
-use crate::faults::excerpt;
 use crate::warnings::Warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
+use forge_spec::faults::excerpt;
 
 /// Maximum number of column names in a message.
 const LISTED_MAX: usize = 12;

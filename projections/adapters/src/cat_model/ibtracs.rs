@@ -330,7 +330,7 @@ impl FormatReader for Reader {
                     return Ok(());
                 }
                 let forms = "expected `1992-08-16 18:00:00` or `1992081618`, in UTC";
-                let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
+                let detail = || format!("invalid time `{}`; {forms}", forge_spec::faults::excerpt(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, FailureCode::BadTime, &detail()))?)
             }
             Clock::Hours => Time::Step(read_step_up_to(STEP_H_MAX)?),

@@ -12,13 +12,13 @@ use super::table::{Row, each_row};
 use super::texts::{END, Texts};
 use super::tracks::{ID_BYTES, Node};
 use super::{hurdat2, ibtracs, mapping, storm, track_csv};
-use crate::faults::{Faults, FileFault, OWN_MODEL_FIX};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::{Faults, FileFault, OWN_MODEL_FIX};
 
 /// How much of each file the hub parses.
 pub const HUB_BYTES_MAX: u64 = 512 * 1024;

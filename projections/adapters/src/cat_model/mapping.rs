@@ -2,12 +2,12 @@
 
 use super::header::{Header, normalized};
 use super::units::{AIR_PRESSURE, RADIUS, WIND};
-use crate::faults::{Faults, excerpt};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
+use forge_spec::faults::{Faults, excerpt};
 
 /// Maps each standard column name to the name of that column in the user's file.
 pub type Mapping = BTreeMap<String, String>;

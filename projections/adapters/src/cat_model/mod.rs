@@ -41,9 +41,6 @@ pub mod verify;
 pub mod vulnerability;
 pub mod wind;
 
-use crate::canonical::{canonical, parse_checked};
-use crate::faults::{Faults, OWN_MODEL_FIX};
-use crate::json;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -53,6 +50,9 @@ use forge_contract::adapter::{
     Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_spec::canonical::{canonical, parse_checked};
+use forge_spec::faults::{Faults, OWN_MODEL_FIX};
+use forge_spec::json;
 use formats::{Outline, Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
 use serde_json::Value;

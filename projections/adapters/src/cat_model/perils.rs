@@ -2,10 +2,10 @@
 
 use super::header::Header;
 use super::table::{Row, fault, is_missing};
-use crate::faults::excerpt;
 use alloc::format;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
+use forge_spec::faults::excerpt;
 
 /// The codes that include tropical cyclone wind.
 const WIND: [&str; 4] = ["WTC", "WW1", "WW2", "AA1"];

@@ -12,7 +12,6 @@ use super::rates::Rates;
 use super::spec::Spec;
 use super::tracks::TRACK_NODES_MAX;
 use crate::exact_sum::total;
-use crate::faults::{Faults, FileFault};
 use crate::shard_results::ShardResults;
 use crate::shard_size::{EqualShards, cells_per_shard};
 use alloc::boxed::Box;
@@ -21,6 +20,7 @@ use alloc::{format, vec};
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, Plan, PlanHints, ShardCosts, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
+use forge_spec::faults::{Faults, FileFault};
 
 /// Maximum number of events per job.
 pub const CELLS_MAX: u64 = 1 << 22;

@@ -1,13 +1,13 @@
 //! The result document of a `cat_model` job.
 
-use crate::fields::{Field, Type, number, optional, required};
-use crate::results::format::{counted, estimate, grouped, interval, large, rounded};
-use crate::results::report::{Chart, Content, Report, Series, Summary, Table};
-use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, Type, number, optional, required};
+use forge_spec::results::format::{counted, estimate, grouped, interval, large, rounded};
+use forge_spec::results::report::{Chart, Content, Report, Series, Summary, Table};
+use forge_spec::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 

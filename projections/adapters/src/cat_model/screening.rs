@@ -8,12 +8,12 @@ use super::gaps::wind_from_pressure;
 use super::geo::{DEGREE_KM, wrapped};
 use super::tracks::{Node, resampled_count};
 use super::wind::{self, REACH_KM};
-use crate::results::format::{counted, percent};
 use crate::warnings::Warnings;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::FailureCode;
+use forge_spec::results::format::{counted, percent};
 
 const CELLS: usize = 180 * 360;
 /// The eye of a real storm is slower than this.

@@ -5,14 +5,14 @@ use super::formats::Perturb;
 use super::mapping::{self, Mapping};
 use super::rates::Rates;
 use super::vulnerability::Vulnerability;
-use crate::canonical::{canonical, without_minus_zero};
-use crate::faults::{Faults, excerpt};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
+use forge_spec::canonical::{canonical, without_minus_zero};
+use forge_spec::faults::{Faults, excerpt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

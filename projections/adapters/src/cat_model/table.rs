@@ -290,7 +290,7 @@ impl Row<'_> {
     /// # Errors
     /// Fails with `bad_number` or `not_finite`.
     pub fn number(&self, name: &str, text: &str) -> Result<f64, Fault> {
-        let shown = || crate::faults::excerpt(text);
+        let shown = || forge_spec::faults::excerpt(text);
         let bad =
             |why: &str| Err(fault(self.line, FailureCode::BadNumber, &format!("`{name}` is `{}`, {why}", shown())));
         let mut marks = text.bytes().filter(|byte| matches!(byte, b'.' | b','));

@@ -6,11 +6,11 @@ use super::header::{Header, normalized};
 use super::table::{Row, fault};
 use super::tracks::{PRESSURE, RMAX_NM_MAX, VMAX_KN_MAX};
 use super::wind::{KNOT_MS, NAUTICAL_KM};
-use crate::faults::excerpt;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
+use forge_spec::faults::excerpt;
 
 /// Ratio of the 10-minute to the 1-minute sustained wind.
 pub const TEN_MINUTES: f64 = 0.88;

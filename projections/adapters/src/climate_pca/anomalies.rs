@@ -5,13 +5,13 @@
 
 use super::catalog::Catalog;
 use super::stage::Matrix;
-use crate::json::CANONICAL_NAN;
 use crate::npy::Dtype;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::json::CANONICAL_NAN;
 
 /// The marker stored as the mean of a point that is missing in some samples. A point that is missing in all samples
 /// gets NaN.

@@ -9,13 +9,13 @@ use super::members::{Members, field_fault};
 use super::source::{Format, Source};
 use super::spec::{Mask, Selection, Spec};
 use super::stage::Input;
-use crate::faults::FileFault;
 use crate::npy;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
 /// The JSON pointer that errors in the spec's `area` refer to.

@@ -3,13 +3,13 @@
 //! Source: NetCDF Users Guide, "Attribute Conventions". Where it is ambiguous, we follow netCDF4-python.
 
 use super::netcdf::{AttributeValue, Variable};
-use crate::faults::{FileFault, excerpt};
 use crate::number::Number;
-use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::FailureCode;
+use forge_spec::faults::{FileFault, excerpt};
+use forge_spec::results::format::counted;
 use serde::{Deserialize, Serialize};
 
 /// NetCDF's default fill value for `float` and `double`: 0x1.ep+122.

@@ -7,13 +7,13 @@ use super::source::{Contents, SAMPLES_MAX};
 use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
 use super::stage::Size;
 use super::{area, cf, memory, timeline, units};
-use crate::faults::FileFault;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of means: grid points times groups of samples.

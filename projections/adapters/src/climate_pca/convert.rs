@@ -11,13 +11,13 @@ use super::source::{Contents, Format, SAMPLES_MAX};
 use super::spec::Spec;
 use super::stage::{Conversion, Input, Piece, ShardResult};
 use super::{array, memory};
-use crate::encoding::{at_most, decode};
-use crate::faults::FileFault;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, SpecFault, UploadLimit};
 use forge_event::{Digest, FailureCode};
+use forge_spec::encoding::{at_most, decode};
+use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a piece. An agent holds one in memory.

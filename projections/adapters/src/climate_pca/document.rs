@@ -9,12 +9,12 @@ use super::solution::Solution;
 use super::spec::{Output, Spec};
 use super::stage::{Size, Stage, Step};
 use super::{convert, export, memory, modes};
-use crate::canonical::parse_checked;
 use crate::npy::{Dtype, Header};
-use crate::results::{Document, File, Float};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, JobProgress};
+use forge_spec::canonical::parse_checked;
+use forge_spec::results::{Document, File, Float};
 
 /// Returns the serialized result document, which depends only on the spec and the inputs.
 ///

@@ -1,8 +1,8 @@
 //! Field descriptions for `climate_pca` specs.
 
 use super::spec::{MEMBERS_MAX, MODES_MAX};
-use crate::fields::{Kind, Type, list, optional, with_default};
 use alloc::vec;
+use forge_spec::fields::{Kind, Type, list, optional, with_default};
 use serde_json::json;
 
 /// Describes the fields of this kind's spec, for validation and documentation.

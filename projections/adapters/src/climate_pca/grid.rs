@@ -4,12 +4,12 @@
 //! canonical order, latitude and longitude are the last two axes, and every coordinate ascends.
 
 use super::members::file_fault;
-use crate::encoding::at_most;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
+use forge_spec::encoding::at_most;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of grid points, including masked ones.

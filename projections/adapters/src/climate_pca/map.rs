@@ -3,10 +3,10 @@
 //! Input files may order their axes and coordinates either way, space them unevenly, and split a region at 0° or 180°.
 
 use super::grid::{Coordinate, Grid, wrap};
-use crate::results::report::Raster;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_spec::results::report::Raster;
 use serde::{Deserialize, Serialize};
 
 /// Maximum pixels per side. An uneven grid needs more pixels than it has cells.

@@ -2,12 +2,12 @@
 
 use super::memory;
 use super::spec::Spec;
-use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::excerpt;
 
 /// Maximum number of files in a manifest.
 pub const FILES_MAX: usize = 32_768;

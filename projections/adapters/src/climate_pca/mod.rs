@@ -41,10 +41,6 @@ mod timeline;
 mod units;
 pub mod verify;
 
-use crate::canonical::{canonical, parse_checked};
-use crate::encoding::encode;
-use crate::faults::Faults;
-use crate::json;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
 use alloc::vec;
@@ -54,6 +50,10 @@ use forge_contract::adapter::{
     Reducer, Reliance, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_spec::canonical::{canonical, parse_checked};
+use forge_spec::encoding::encode;
+use forge_spec::faults::Faults;
+use forge_spec::json;
 use serde_json::Value;
 use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};

@@ -11,9 +11,6 @@ use super::spec::{Output, Spec};
 use super::stage::{Input, Matrix, ORDER_MAX, ShardResult, Size, Stage, Step};
 use super::{convert, memory, modes};
 use crate::blas::grid::lower_entries;
-use crate::canonical::parse_checked;
-use crate::encoding::encode;
-use crate::results::format::counted;
 use crate::shard_results::ShardResults;
 use crate::shard_size::cells_per_shard;
 use alloc::format;
@@ -21,6 +18,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints, ShardCosts};
 use forge_event::{Digest, FailureCode};
+use forge_spec::canonical::parse_checked;
+use forge_spec::encoding::encode;
+use forge_spec::results::format::counted;
 
 /// Maximum number of shards in the mean stage. Later plans list their results.
 pub const MEAN_SHARDS_MAX: u64 = 64;

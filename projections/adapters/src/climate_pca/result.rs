@@ -2,15 +2,15 @@
 
 use super::map::{self, Outline};
 use super::sampling::Spectrum;
-use crate::fields::{Field, list, optional, required};
-use crate::results::format::{counted, estimate, grouped};
-use crate::results::report::{Content, Heatmaps, Report, Summary, Table, TimeSeries};
-use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::ops::Range;
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, list, optional, required};
+use forge_spec::results::format::{counted, estimate, grouped};
+use forge_spec::results::report::{Content, Heatmaps, Report, Summary, Table, TimeSeries};
+use forge_spec::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -7,9 +7,9 @@
 //! Anderson, "Asymptotic theory for principal component analysis", 1963.
 
 use super::solution::NEGLIGIBLE;
-use crate::results::Float;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_spec::results::Float;
 
 /// Returns the relative standard error of an eigenvalue.
 pub fn north_factor(samples: u64) -> f64 {

@@ -8,14 +8,14 @@ use super::members::FILES_MAX;
 use super::netcdf::{Header, Variable};
 use super::spec::Layout;
 use super::time_axis::TimeAxis;
-use crate::encoding::at_most;
-use crate::faults::{FileFault, excerpt};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
+use forge_spec::encoding::at_most;
+use forge_spec::faults::{FileFault, excerpt};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of samples across all members.

@@ -4,12 +4,12 @@ use super::area::AreaFile;
 use super::map::Outline;
 use super::source::Format;
 use super::spec::Selection;
-use crate::encoding::{decode, encode};
 use crate::npy::Dtype;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, ShardIndex};
+use forge_spec::encoding::{decode, encode};
 use serde::{Deserialize, Serialize};
 
 /// Maximum order of a Gram matrix. A larger one is never formed.

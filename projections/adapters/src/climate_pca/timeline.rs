@@ -7,13 +7,13 @@ use super::source::Contents;
 use super::spec::{Center, Deseasonalize, Spec};
 use super::stage::Size;
 use super::time_axis::TimeAxis;
-use crate::results::format::counted;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
+use forge_spec::results::format::counted;
 
 /// Returns the dates of all samples, or `None` unless all files have comparable ones.
 pub fn join(members: &Members, files: &[Contents], warnings: &mut Vec<String>) -> Option<Times> {

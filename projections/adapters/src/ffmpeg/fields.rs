@@ -2,9 +2,9 @@
 
 use super::codec::{AudioCodec, Container, PIXEL_FORMATS, VideoCodec};
 use super::options;
-use crate::fields::{Field, Kind, Type, Variant, between, list, optional, required, with_default};
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_spec::fields::{Field, Kind, Type, Variant, between, list, optional, required, with_default};
 use serde_json::{Value, json};
 
 /// Maximum width or height that a spec can ask for, in pixels.

@@ -26,9 +26,6 @@ pub mod spec;
 pub mod stages;
 mod verify;
 
-use crate::canonical::{canonical, parse_checked};
-use crate::faults::Faults;
-use crate::json;
 use crate::shard_results::ShardResults;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -38,6 +35,9 @@ use forge_contract::adapter::{
     Plan, PlanHints, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_spec::canonical::{canonical, parse_checked};
+use forge_spec::faults::Faults;
+use forge_spec::json;
 use serde_json::Value;
 use spec::Spec;
 use stages::Stage;

@@ -3,10 +3,10 @@
 //! None names a file, changes the number of threads, or makes a segment depend on another.
 
 use super::codec::{VideoCodec, Word};
-use crate::fields::{Field, Type, between, optional};
 use alloc::vec;
 use alloc::vec::Vec;
 use core::fmt;
+use forge_spec::fields::{Field, Type, between, optional};
 use serde::{Deserialize, Serialize};
 
 const KEYINT_MAX: u64 = 10_000;

@@ -1,11 +1,11 @@
 //! What the probe found out about the source, and what it decided for the output. It is stored as a blob.
 
 use super::codec::{AudioCodec, Word};
-use crate::encoding::{self, at_most};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::encoding::{self, at_most};
 use serde::{Deserialize, Serialize};
 
 pub const OUTLINE_BYTES_MAX: u64 = 256 << 10;

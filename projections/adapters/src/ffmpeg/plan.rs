@@ -12,10 +12,6 @@ use super::stages::{
     EncodedSegment, FORMAT, MuxResult, OUTPUT_BYTES_MAX, Operation, Payload, ProbeResult, Segment, SegmentFile, Stage,
     Summary, group,
 };
-use crate::canonical::parse_checked;
-use crate::encoding;
-use crate::results::Document;
-use crate::results::format::{counted, grouped};
 use crate::shard_results::ShardResults;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -23,6 +19,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_event::{Digest, FailureCode, ShardIndex};
+use forge_spec::canonical::parse_checked;
+use forge_spec::encoding;
+use forge_spec::results::Document;
+use forge_spec::results::format::{counted, grouped};
 
 /// Maximum number of segments in a shard. Each adds up to 80 bytes to its result, which is logged.
 const GROUP_LEN_MAX: u64 = 24;

@@ -1,14 +1,14 @@
 //! The result document of an `ffmpeg` job.
 
 use super::spec::Spec;
-use crate::fields::{Field, Type, list, optional, required};
-use crate::results::format::{counted, rounded_to};
-use crate::results::report::{Content, FollowUp, Report, Summary};
-use crate::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, Type, list, optional, required};
+use forge_spec::results::format::{counted, rounded_to};
+use forge_spec::results::report::{Content, FollowUp, Report, Summary};
+use forge_spec::results::{Document, File, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

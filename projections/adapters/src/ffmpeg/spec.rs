@@ -5,13 +5,13 @@
 use super::codec::{AudioCodec, Container, Filter, VideoCodec, Word};
 use super::fields::describe;
 use super::options::{H264_LEVELS, HEVC_LEVELS, Setting};
-use crate::faults::Faults;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Not;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::Faults;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -3,10 +3,10 @@
 use super::codec::Word;
 use super::outline::{FRAMES_MAX, FrameFormat};
 use super::source_size::SourceSize;
-use crate::encoding;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
+use forge_spec::encoding;
 use serde::{Deserialize, Serialize};
 
 /// Format version of plans and payloads.

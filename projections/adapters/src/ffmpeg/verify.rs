@@ -8,10 +8,10 @@ use super::source_size::{BOXES_MAX, boxes};
 use super::stages::{
     BlobRef, EncodedSegment, INDEX_BYTES_MAX, MuxResult, OUTPUT_BYTES_MAX, ProbeResult, Segment, Stage, group,
 };
-use crate::encoding::decode;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
+use forge_spec::encoding::decode;
 
 /// The result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;

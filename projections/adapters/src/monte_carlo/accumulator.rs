@@ -8,15 +8,15 @@ use super::spec::Spec;
 use super::summary::{ShardResult, Summary};
 use super::tail::Largest;
 use super::verify;
-use crate::encoding::{decode, encode};
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, SquareSum, Sum};
-use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Accumulator, Blobs, Estimate, Fault, FinishedStage, MemoryCause};
 use forge_event::{Digest, FailureCode, Runs, ShardIndex};
+use forge_spec::encoding::{decode, encode};
+use forge_spec::results::Document;
 
 /// Approximate size of an accumulator and its spec, excluding heap memory.
 ///

@@ -1,12 +1,12 @@
 //! Reads the data column of the `bootstrap` model: a 1-D array without NaN.
 
-use crate::faults::FileFault;
 use crate::npy::Header;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::FileFault;
 
 /// Maximum column length. Each resample takes about 10 ns per value.
 pub const VALUES_MAX: u64 = 1 << 22;

@@ -5,13 +5,13 @@
 //! only after its diagonal is scaled by `1 + TOLERANCE`, it is scaled. `numpy.random.multivariate_normal` uses the same
 //! tolerance; that of a single-precision matrix is larger. Matrices that need no correction are left untouched.
 
-use crate::faults::{Faults, FileFault, lengths_agree};
 use crate::npy::{HEADER_BYTES_MAX, Header};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::{Faults, FileFault, lengths_agree};
 
 /// Maximum number of assets. Above about 75, a full-precision covariance no longer fits in a spec and must be a blob.
 pub const ASSETS_MAX: usize = 512;

@@ -6,9 +6,9 @@ use super::spec::{Output, Spec};
 use super::summary::Summary;
 use super::warnings;
 use crate::exact_sum::{SQUARE_UNIT, rounded_quotient};
-use crate::results::Float;
 use alloc::format;
 use dashu_int::UBig;
+use forge_spec::results::Float;
 
 /// Builds the document, which depends only on the spec and the samples.
 pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {

@@ -5,12 +5,12 @@ use super::expr::{CONSTANTS_MAX, VARIABLES_MAX};
 use super::hist::EDGES_MAX;
 use super::spec::{SAMPLES_MAX, STEPS_MAX};
 use super::tail::TAIL_SAMPLES_MAX;
-use crate::fields::{
-    Entries, Field, Kind, Type, Variant, above, between, list, number, optional, required, with_default,
-};
 use alloc::boxed::Box;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_spec::fields::{
+    Entries, Field, Kind, Type, Variant, above, between, list, number, optional, required, with_default,
+};
 use serde_json::{Value, json};
 
 const MODELS: [&str; 9] =

@@ -6,8 +6,8 @@
 
 use super::sketch::{FRACTION_BITS, Sketch, is_normal};
 use super::summary::Summary;
-use crate::encoding::at_most;
 use alloc::vec::Vec;
+use forge_spec::encoding::at_most;
 use serde::{Deserialize, Serialize};
 
 /// Maximum spread of clustered values, in coarse buckets.

@@ -1,8 +1,8 @@
 //! A histogram with fixed bin edges.
 
-use crate::encoding::at_most;
 use alloc::vec;
 use alloc::vec::Vec;
+use forge_spec::encoding::at_most;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of bin edges, which keeps the result document near 2 MB.

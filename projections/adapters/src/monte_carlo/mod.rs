@@ -24,11 +24,6 @@ pub mod tail;
 pub mod verify;
 mod warnings;
 
-use crate::canonical::parse_checked;
-use crate::encoding::decode;
-use crate::faults::Faults;
-use crate::json;
-use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
@@ -39,6 +34,11 @@ use forge_contract::adapter::{
 };
 use forge_event::limits::{CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_spec::canonical::parse_checked;
+use forge_spec::encoding::decode;
+use forge_spec::faults::Faults;
+use forge_spec::json;
+use forge_spec::results::Document;
 use model::Model;
 use plan::ShardLayout;
 use serde_json::Value;

@@ -4,13 +4,13 @@ use super::covariance::{self, ASSETS_MAX};
 use super::expr::{self, Names, Program};
 use super::model::{Barrier, Gbm, Heston, Model, Monitoring, volume};
 use super::spec::STEPS_MAX;
-use crate::faults::{Faults, excerpt, lengths_agree};
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::{Digest, FailureCode};
+use forge_spec::faults::{Faults, excerpt, lengths_agree};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -6,13 +6,13 @@ use super::payload::{self, Payload};
 use super::quantiles::interval_ranks;
 use super::spec::Spec;
 use super::tail::{self, TAIL_SAMPLES_MAX};
-use crate::faults::Faults;
 use crate::shard_size::{EqualShards, cells_per_shard};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Plan, PlanHints};
 use forge_event::limits::JOB_SHARDS_MAX;
 use forge_event::{FailureCode, ShardIndex};
+use forge_spec::faults::Faults;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards when the planner chooses the shard size.
@@ -75,12 +75,12 @@ pub struct ShardLayout {
 impl ShardLayout {
     /// Encodes the body of a plan.
     pub fn encode(self) -> Vec<u8> {
-        crate::encoding::encode(&self)
+        forge_spec::encoding::encode(&self)
     }
 
     /// Decodes the body of a plan, or returns `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<ShardLayout> {
-        crate::encoding::decode(body).filter(|layout: &ShardLayout| layout.cells > 0)
+        forge_spec::encoding::decode(body).filter(|layout: &ShardLayout| layout.cells > 0)
     }
 
     /// Returns a shard's first sample and sample count, or `None` if the shard is out of range.

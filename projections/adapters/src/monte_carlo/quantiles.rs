@@ -5,10 +5,10 @@ use super::result::Quantile;
 use super::spec::Spec;
 use super::summary::Summary;
 use super::tail::SIGNS;
-use crate::results::Float;
-use crate::results::report::Z_95;
 use alloc::vec::Vec;
 use core::cmp::{max_by, min_by};
+use forge_spec::results::Float;
+use forge_spec::results::report::Z_95;
 
 /// Returns the requested quantiles of the samples that are not NaN.
 pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {

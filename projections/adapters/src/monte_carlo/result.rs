@@ -2,14 +2,14 @@
 
 use super::model::{Gbm, Right};
 use super::params::Params;
-use crate::fields::{Field, Type, optional, required};
-use crate::results::format::{counted, estimate, grouped, interval, round_step, rounded, rounded_to};
-use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
-use crate::results::{Document, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, Type, optional, required};
+use forge_spec::results::format::{counted, estimate, grouped, interval, round_step, rounded, rounded_to};
+use forge_spec::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
+use forge_spec::results::{Document, Float, Numbers, list_of, unsigned, warnings_field};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

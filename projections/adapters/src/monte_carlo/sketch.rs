@@ -4,8 +4,8 @@
 //! holds for subnormals. If the values fill more than [`BUCKETS_MAX`] buckets, which takes some 30 orders of magnitude,
 //! all buckets are widened, as in UDDSketch (Epicoco et al., 2020). The width depends only on the set of values.
 
-use crate::encoding::at_most;
 use alloc::vec::Vec;
+use forge_spec::encoding::at_most;
 use serde::{Deserialize, Serialize};
 
 /// Number of fraction bits in a bucket's key.

@@ -3,13 +3,13 @@
 use super::fields::describe;
 use super::model::Model;
 use super::params::Params;
-use crate::canonical::canonical;
-use crate::faults::{Faults, OWN_MODEL_FIX};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_event::FailureCode;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_spec::canonical::canonical;
+use forge_spec::faults::{Faults, OWN_MODEL_FIX};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -7,9 +7,9 @@ use super::hist::Histogram;
 use super::order;
 use super::sketch::Sketch;
 use crate::exact_sum::CanonicalSum;
-use crate::json::CANONICAL_NAN;
 use alloc::vec::Vec;
 use forge_event::Digest;
+use forge_spec::json::CANONICAL_NAN;
 use serde::{Deserialize, Serialize};
 
 /// The result of a shard. The log records it, so whatever depends on the number of bins or samples is in a blob.

@@ -9,12 +9,12 @@ use super::sketch::Sketch;
 use super::spec::Spec;
 use super::summary::{ShardResult, Summary};
 use super::tail::SIGNS;
-use crate::encoding::decode;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, integer_of};
 use alloc::vec::Vec;
 use dashu_int::IBig;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::ShardIndex;
+use forge_spec::encoding::decode;
 
 /// The result or its blob is malformed, or they do not belong together.
 pub const CHECK_FORM: u32 = 1 << 0;

@@ -8,12 +8,12 @@ use super::params::{Covariance, Params};
 use super::plan;
 use super::spec::{Output, Spec};
 use super::summary::Summary;
-use crate::results::format::{counted, grouped, percent, rounded, rounded_to};
-use crate::results::report::non_finite_warnings;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::FailureCode;
+use forge_spec::results::format::{counted, grouped, percent, rounded, rounded_to};
+use forge_spec::results::report::non_finite_warnings;
 
 /// Above these values, a parameter was probably given in percent.
 const VOLATILITY_PLAUSIBLE_MAX: f64 = 2.0;

@@ -1,11 +1,11 @@
 //! The accumulator of a null job, which only counts results.
 
 use super::result::NullResult;
-use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use forge_contract::adapter::Accumulator;
 use forge_event::ShardIndex;
+use forge_spec::results::Document;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Counter {

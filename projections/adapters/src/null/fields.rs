@@ -1,9 +1,9 @@
 //! The fields of a `null` spec.
 
 use super::SLEEP_US_MAX;
-use crate::fields::{Kind, Type, required, with_default};
 use alloc::vec;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
+use forge_spec::fields::{Kind, Type, required, with_default};
 use serde_json::json;
 
 /// Describes the fields of this kind's spec, for validation and documentation.

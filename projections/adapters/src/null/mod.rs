@@ -6,9 +6,6 @@ mod counter;
 pub(crate) mod fields;
 pub mod result;
 
-use crate::canonical::{canonical, parse_checked};
-use crate::faults::Faults;
-use crate::json;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
@@ -17,6 +14,9 @@ use forge_contract::adapter::{
 };
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{FailureCode, ShardIndex};
+use forge_spec::canonical::{canonical, parse_checked};
+use forge_spec::faults::Faults;
+use forge_spec::json;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -1,12 +1,12 @@
 //! The result document of a `null` job.
 
-use crate::fields::{Field, required};
-use crate::results::format::grouped;
-use crate::results::report::{Report, Summary};
-use crate::results::{Document, Numbers, unsigned};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::Metadata;
+use forge_spec::fields::{Field, required};
+use forge_spec::results::format::grouped;
+use forge_spec::results::report::{Report, Summary};
+use forge_spec::results::{Document, Numbers, unsigned};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -1,15 +1,15 @@
 //! A command job from its spec to what each task runs, and the checks on what an agent sends back.
 
-use forge_adapters::command::verify::{
-    CHECK_DECODE, CHECK_FIELDS, CHECK_INCOMPLETE, CHECK_PATH, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED,
-};
-use forge_adapters::command::{
-    self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, Spec, TaskResult,
-    Tasks, TreeEntry, manifest,
-};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use forge_event::Digest;
+use forge_tasks::command::verify::{
+    CHECK_DECODE, CHECK_FIELDS, CHECK_INCOMPLETE, CHECK_PATH, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED,
+};
+use forge_tasks::command::{
+    self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, Spec, TaskResult,
+    Tasks, TreeEntry, manifest,
+};
 use serde_json::{Value, json};
 
 struct Job {

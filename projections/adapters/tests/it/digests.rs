@@ -1,13 +1,13 @@
 //! The result document of a job depends on all that its tasks have produced, and on nothing else.
 
-use forge_adapters::command::{
+use forge_contract::adapter::{TaskAdapter, TaskVerdict};
+use forge_event::Digest;
+use forge_tasks::command::{
     CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outcome, Outputs, Slice, TaskResult, TaskValue,
     TreeEntry,
 };
-use forge_adapters::python::Python;
-use forge_adapters::python::record::{self, Status};
-use forge_contract::adapter::{TaskAdapter, TaskVerdict};
-use forge_event::Digest;
+use forge_tasks::python::Python;
+use forge_tasks::python::record::{self, Status};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;

@@ -1,8 +1,8 @@
 //! The descriptions in `src/*/fields.rs` match what the adapters accept: names, defaults and limits.
 
-use forge_adapters::fields::{Field, Kind, Presence, Type};
 use forge_adapters::{Registry, descriptions};
 use forge_contract::adapter::{Adapters, CheckedSpec, SpecFault};
+use forge_spec::fields::{Field, Kind, Presence, Type};
 use serde_json::{Map, Value, json};
 
 /// Codes of faults in a value itself, as opposed to its relation to other fields.

@@ -1,10 +1,10 @@
 //! What verification compares and delivers, and which jobs run the same program.
 
-use forge_adapters::command::undeclared::Discarded;
-use forge_adapters::command::{Command, Log, Outcome, Outputs, TaskResult, TaskValue, TreeEntry};
-use forge_adapters::python::Python;
 use forge_contract::adapter::{Adapter, Product, TaskAdapter};
 use forge_event::Digest;
+use forge_tasks::command::undeclared::Discarded;
+use forge_tasks::command::{Command, Log, Outcome, Outputs, TaskResult, TaskValue, TreeEntry};
+use forge_tasks::python::Python;
 use serde_json::{Value, json};
 
 fn product(options: &Value, result: &TaskResult) -> Product {

@@ -1,14 +1,14 @@
 //! A Python job from its spec to the calls of each task, and the checks on what an agent sends back.
 
-use forge_adapters::command::verify::{CHECK_INCOMPLETE, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED};
-use forge_adapters::command::{
-    EarlierCalls, INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
-};
-use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{Call, Payload, Python};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, JobProgress, Plan, PlanHints, TaskAdapter, TaskVerdict};
 use forge_event::DurationMs;
+use forge_tasks::command::verify::{CHECK_INCOMPLETE, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED};
+use forge_tasks::command::{
+    EarlierCalls, INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
+};
+use forge_tasks::python::record::{self, Status};
+use forge_tasks::python::{Call, Payload, Python};
 use serde_json::{Value, json};
 
 struct Job {

@@ -1,10 +1,10 @@
 //! What release 0.1 has stored about tasks. These bytes must never be regenerated.
 
-use forge_adapters::command::{self, Command, EntryKind, Outcome, Slice, TaskOptions, TaskResult, TreeEntry};
-use forge_adapters::python::{self, Python};
-use forge_adapters::{encoding, extensible};
 use forge_contract::adapter::Adapter;
 use forge_event::Digest;
+use forge_spec::{encoding, extensible};
+use forge_tasks::command::{self, Command, EntryKind, Outcome, Slice, TaskOptions, TaskResult, TreeEntry};
+use forge_tasks::python::{self, Python};
 
 const DIGEST: Digest = Digest([7; 32]);
 const SLICE: Slice = Slice { digest: DIGEST, offset: 3, bytes: 4 };

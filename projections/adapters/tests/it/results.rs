@@ -2,13 +2,12 @@
 //!
 //! `UPDATE_REFERENCE=1 cargo test -p forge-adapters --test it results` regenerates `hub/docs/reference/results.md`.
 
-use forge_adapters::fields::{Field, Presence, Type};
-use forge_adapters::results::report::{Content, Report};
-use forge_adapters::results::{Document, File, Float};
-use forge_adapters::{
-    blas, cat_model, climate_pca, command, descriptions, ffmpeg, monte_carlo, null, python, result_format,
-};
+use forge_adapters::{blas, cat_model, climate_pca, descriptions, ffmpeg, monte_carlo, null, result_format};
 use forge_contract::adapter::Adapter;
+use forge_spec::fields::{Field, Presence, Type};
+use forge_spec::results::report::{Content, Report};
+use forge_spec::results::{Document, File, Float};
+use forge_tasks::{command, python};
 use serde_json::{Value, json};
 
 fn float(value: f64) -> Value {

@@ -1,15 +1,15 @@
 //! A result with other bytes than an honest one either fails `check_stored` or has another product.
 
-use forge_adapters::command::verify::CHECK_INCOMPLETE;
-use forge_adapters::command::{
-    CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
-    check_stored,
-};
-use forge_adapters::python::Python;
-use forge_adapters::python::record::{self, Status};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, TaskAdapter};
 use forge_event::Digest;
+use forge_tasks::command::verify::CHECK_INCOMPLETE;
+use forge_tasks::command::{
+    CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
+    check_stored,
+};
+use forge_tasks::python::Python;
+use forge_tasks::python::record::{self, Status};
 use serde_json::json;
 
 const TASK: u32 = 7;

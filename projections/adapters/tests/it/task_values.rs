@@ -1,7 +1,8 @@
 //! Pins the values that the fields of task specs accept, because an agent that knows a field is sent any value of it.
 
-use forge_adapters::fields::{Field, Presence, Type};
-use forge_adapters::{descriptions, has_tasks};
+use forge_adapters::descriptions;
+use forge_spec::fields::{Field, Presence, Type};
+use forge_tasks::has_tasks;
 use std::collections::BTreeSet;
 
 /// Describes the values of a type. Each field of an object gets a line of its own in `lines`.

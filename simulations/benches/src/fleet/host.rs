@@ -2,11 +2,11 @@
 //! program, and need neither a thread nor a disk.
 
 use super::workload::Workload;
-use forge_adapters::command::Payload;
 use forge_agent::session::{Host, ShardEvent};
 use forge_client::{Client, Config, Error, Sink, Timeouts, Upload, UploadOptions};
 use forge_event::{AttemptStatus, Digest, DurationMs, FailureCode, LeaseId, Phase, Resources};
 use forge_protocol::{Assign, AttemptOutcome, BlobAccess, CachedBlobs, HubAddress, RunQueue};
+use forge_tasks::command::Payload;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;

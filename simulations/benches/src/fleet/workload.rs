@@ -2,9 +2,9 @@
 
 use super::{Rehearsal, spread};
 use anyhow::Result;
-use forge_adapters::command::{self, EntryKind, Log, Outcome, Outputs, Slice, TaskResult, TreeEntry};
 use forge_client::Client;
 use forge_event::{Digest, ShardIndex};
+use forge_tasks::command::{self, EntryKind, Log, Outcome, Outputs, Slice, TaskResult, TreeEntry};
 use serde_json::{Value, json};
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;

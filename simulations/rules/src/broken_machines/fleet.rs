@@ -5,8 +5,6 @@ use super::{Case, Mode, Onset, Run};
 use crate::rng::SimRng;
 use crate::setup;
 use forge_adapters::Registry;
-use forge_adapters::command::in_place::{ENVIRONMENT, Marker};
-use forge_adapters::command::{self, TaskResult};
 use forge_event::{
     AgentClaimed, AgentId, DurationMs, Event, JobId, LeaseExpired, LeaseId, LeaseRevoked, ProjectConsentSet,
     ShardIndex, Timestamp, UserConsentSet,
@@ -16,6 +14,8 @@ use forge_memory_hub::facts::submission;
 use forge_projections::explain::{Explainer, Reason, Supplies};
 use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_projections::{Adapters, RetiredChange, RowOutcome, TaskRow};
+use forge_tasks::command::in_place::{ENVIRONMENT, Marker};
+use forge_tasks::command::{self, TaskResult};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,7 +2,6 @@
 
 use super::{Breakage, Case, Mode, Onset, Program};
 use crate::rng::SimRng;
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{
     AgentId, AgentJoined, AttemptStatus, AttemptsObserved, Capabilities, Checks, CommandConsent, DurationMs, Epoch,
     Fact, FailureCode, LeaseId, Phase, ResultReceived, Runs, ShardIndex, ShardReportedFailed, Timestamp,
@@ -11,6 +10,7 @@ use forge_memory_hub::{MemoryHub, facts};
 use forge_projections::World;
 use forge_projections::genesis::{ADMIN, PROJECT};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
+use forge_tasks::command::{Outcome, TaskResult};
 use std::collections::BTreeMap;
 
 /// The fields of a task that has succeeded.

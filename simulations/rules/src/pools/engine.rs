@@ -2,7 +2,6 @@
 
 use super::{CPUS, invariants};
 use crate::rng::SimRng;
-use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{
     AgentEnrolled, AgentId, AgentLost, Capabilities, CommandConsent, Digest, DurationMs, EventIndex, Fact, JobId,
     LeaseId, LostReason, PoolPolled, PoolSpec, ProjectConsentSet, ShardIndex,
@@ -10,6 +9,7 @@ use forge_event::{
 use forge_memory_hub::MemoryHub;
 use forge_memory_hub::facts::{joined, received};
 use forge_projections::genesis::PROJECT;
+use forge_tasks::command::{Outcome, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 const IDLE_TIMEOUT_S: u64 = 30;

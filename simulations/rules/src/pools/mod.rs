@@ -14,7 +14,7 @@ use crate::START_MS;
 use crate::rng::SimRng;
 use crate::setup;
 use engine::{Engine, Site};
-use forge_adapters::{Registry, command};
+use forge_adapters::Registry;
 use forge_event::{
     Dependency, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted, LeaseId, Requirements,
     Timestamp,
@@ -23,6 +23,7 @@ use forge_memory_hub::MemoryHub;
 use forge_memory_hub::facts::submission;
 use forge_projections::Adapters;
 use forge_projections::genesis::PROJECT;
+use forge_tasks::command;
 use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -12,7 +12,7 @@ use forge_adapters::blas::gemm::{Gemm, length, pieces};
 use forge_adapters::blas::memory::panel_length;
 use forge_adapters::blas::payload::{Payload, ProductTile, SUM_TERMS, TileResult};
 use forge_adapters::blas::view::MatrixView;
-use forge_adapters::encoding::{decode, encode};
+use forge_spec::encoding::{decode, encode};
 
 /// Runs a shard.
 ///

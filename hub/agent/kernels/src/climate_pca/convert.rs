@@ -15,9 +15,9 @@ use forge_adapters::climate_pca::members::{Members, job_fault, unnamed};
 use forge_adapters::climate_pca::source::{Contents, Format, Source};
 use forge_adapters::climate_pca::spec::{Mask, Selection};
 use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
-use forge_adapters::encoding::encode;
 use forge_adapters::npy::Dtype;
 use forge_event::FailureCode;
+use forge_spec::encoding::encode;
 
 /// Maximum magnitude of an input value, chosen so that sums of squares stay finite.
 const VALUE_MAX: f64 = 1e60;

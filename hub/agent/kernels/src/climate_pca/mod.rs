@@ -15,10 +15,10 @@ use forge_adapters::blas::gemm::{Gemm, ReferenceGemm};
 use forge_adapters::climate_pca::anomalies::{Anomalies, bytes_of, restored};
 use forge_adapters::climate_pca::solution::Solution;
 use forge_adapters::climate_pca::stage::{Payload, ShardResult, Stage, Step};
-use forge_adapters::encoding::decode;
 use forge_adapters::npy::{Dtype, Header};
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::encoding::decode;
 
 /// Runs a shard with [`ReferenceGemm`] and without a NetCDF reader.
 ///

@@ -21,7 +21,6 @@ use draws::Draws;
 use evaluator::{Evaluator, LANES};
 use exact_sums::ExactSums;
 use fine_sketch::FineSketchBuilder;
-use forge_adapters::encoding::encode;
 use forge_adapters::monte_carlo::bootstrap as column;
 use forge_adapters::monte_carlo::covariance;
 use forge_adapters::monte_carlo::hist::Histogram;
@@ -30,6 +29,7 @@ use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::plan;
 use forge_adapters::monte_carlo::summary::{MinMax, ShardResult, Summary};
 use forge_adapters::monte_carlo::tail::{self, Largest, SIGNS};
+use forge_spec::encoding::encode;
 use sketch::SketchBuilder;
 
 /// Time between progress reports, according to the cost model.

@@ -1,6 +1,5 @@
 //! Tests of the `ffmpeg` kind that do not need the ffmpeg binary: specs, plans, limits and result checks.
 
-use forge_adapters::encoding::{decode, encode};
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, FrameFormat, Outline, Role, SEGMENTS_MAX, Track};
@@ -9,6 +8,7 @@ use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, Fault, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::FailureCode;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_spec::encoding::{decode, encode};
 use serde_json::{Value, json};
 
 /// A job whose shards' results are made up.

@@ -2,11 +2,11 @@
 //! ask the hub whether it has been deleted.
 
 use super::{Cache, Entry, remove_files};
-use forge_adapters::encoding::{decode, encode};
 use forge_event::{Digest, JobId, ProjectId};
 use forge_protocol::CachedBlobs;
 use forge_protocol::blocks::{BLOCK_BYTES, are_blocks_of};
 use forge_protocol::limits::CACHED_BLOBS_MAX;
+use forge_spec::encoding::{decode, encode};
 use rustix::fs::{AtFlags, CWD, linkat};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;

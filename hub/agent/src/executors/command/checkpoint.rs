@@ -6,9 +6,9 @@ use crate::blobs::is_refusal;
 use crate::machine::disk;
 use crate::runner::Workspace;
 use crate::runner::workdir::Workdir;
-use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
+use forge_tasks::command::{EntryKind, Invocation, Outcome, checkpoint};
 use std::os::unix::fs::FileExt;
 
 /// Stores the checkpoint paths and the outputs so far. Returns [`Outcome::Checkpointed`], or why the task fails.

@@ -5,8 +5,8 @@
 
 use crate::attempt::{Logs, Stream};
 use crate::runner::{Isolation, Workspace};
-use forge_adapters::command::{ClientPaths, EntryKind, InputFile, Outcome};
 use forge_contract::adapter::Fault;
+use forge_tasks::command::{ClientPaths, EntryKind, InputFile, Outcome};
 
 /// How much of the end of stderr is searched.
 const TAIL_BYTES: u64 = 4096;

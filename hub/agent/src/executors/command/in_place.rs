@@ -2,9 +2,9 @@
 
 use crate::machine::mounts;
 use base64::Engine;
-use forge_adapters::command::in_place::{ENVIRONMENT, InPlace, Marker};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::in_place::{ENVIRONMENT, InPlace, Marker};
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::fs::File;

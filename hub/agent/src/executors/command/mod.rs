@@ -20,13 +20,13 @@ use crate::blobs::ShardBlobs;
 use crate::machine;
 use crate::runner::workdir::Workdir;
 use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
-use forge_adapters::command::{
-    self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
-};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{FailureCode, JobId};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::message::WorkerGroup;
+use forge_tasks::command::{
+    self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
+};
 use rustix::io::Errno;
 use sandboxes::Provided;
 use std::collections::BTreeSet;

@@ -3,12 +3,12 @@
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::workdir::Workdir;
 use crate::runner::{Workspace, parents, staging, tree};
-use forge_adapters::command::{
+use forge_contract::adapter::Fault;
+use forge_event::{Digest, FailureCode};
+use forge_tasks::command::{
     EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
     TreeEntry, check_path, resolve_link,
 };
-use forge_contract::adapter::Fault;
-use forge_event::{Digest, FailureCode};
 use rustix::fs::{FileType, readlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,9 @@
-//! Names the [undeclared](forge_adapters::command::undeclared) files of a command.
+//! Names the [undeclared](forge_tasks::command::undeclared) files of a command.
 
 use super::outputs::{Found, lost_changes};
 use crate::runner::Workspace;
-use forge_adapters::command::undeclared::Discarded;
-use forge_adapters::command::{Invocation, Outcome};
+use forge_tasks::command::undeclared::Discarded;
+use forge_tasks::command::{Invocation, Outcome};
 use std::collections::BTreeSet;
 
 /// Returns the files that a task has written, and that are neither among its `outputs` nor its checkpoint.

@@ -9,9 +9,9 @@ use crate::runner::{
     Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SandboxPolicy, SharedInputs,
     Workspace, staging, tree,
 };
-use forge_adapters::command::{InputFile, TreeEntry};
 use forge_event::{Digest, FailureCode, ProjectId, Resources, build_memory_bytes};
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::{InputFile, TreeEntry};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
 use std::collections::BTreeSet;

@@ -6,10 +6,10 @@
 use super::build::{Builder, CPUS, failed, unwritable};
 use super::installed::Installed;
 use crate::runner::{Access, Mount, readable, tree};
-use forge_adapters::command::check_path;
-use forge_adapters::command::software::{CONFIG_BYTES_MAX, CondaList, Software};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::check_path;
+use forge_tasks::command::software::{CONFIG_BYTES_MAX, CondaList, Software};
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 

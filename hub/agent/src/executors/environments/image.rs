@@ -3,8 +3,8 @@
 use super::build::{Builder, failed, unwritable};
 use super::installed::Installed;
 use crate::runner::{Access, Action, layers};
-use forge_adapters::command::software::{CONFIG_BYTES_MAX, Software};
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::software::{CONFIG_BYTES_MAX, Software};
 use serde::Deserialize;
 
 /// Docker's default `PATH`, for an image that sets none.

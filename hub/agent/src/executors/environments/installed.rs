@@ -6,7 +6,7 @@
 use super::Key;
 use super::manifest::{self, Depth};
 use crate::runner::{Isolation, tree};
-use forge_adapters::encoding::{decode, encode};
+use forge_spec::encoding::{decode, encode};
 use rustix::fs::CWD;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The list of a folder's files, by which the agent notices that a cleaner, a person or a power failure has damaged it.
 
 use crate::machine::stamp::Stamp;
-use forge_adapters::encoding::{decode, encode};
+use forge_spec::encoding::{decode, encode};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, DirEntry, File};

@@ -10,7 +10,6 @@ use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
 use crate::runner::Scratch;
-use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::VideoCodec;
 use forge_adapters::ffmpeg::outline::{Outline, Role};
 use forge_adapters::ffmpeg::rate_control::{TRIAL_CRF_PERCENTS, TrialSizes, bytes_at};
@@ -18,6 +17,7 @@ use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
 use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
+use forge_spec::encoding;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 

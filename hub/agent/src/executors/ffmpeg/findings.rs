@@ -2,9 +2,9 @@
 
 use super::packets::Occurrences;
 use forge_adapters::ffmpeg::outline::WARNINGS_MAX;
-use forge_adapters::results::format::counted;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
+use forge_spec::results::format::counted;
 
 /// The warnings about one transcode, without duplicates.
 pub struct Findings {

@@ -4,13 +4,13 @@ use super::ffprobe::Written;
 use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use crate::runner::Scratch;
-use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, Outline, Role, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{MuxResult, ProbeResult, SegmentFile};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use forge_spec::encoding;
 
 /// The scratch file that the output is written to.
 pub const OUTPUT: &str = "output";

@@ -11,7 +11,6 @@ use super::tool::{self, INPUT, Meter};
 use super::tracks::{self, Wanted};
 use super::video::Properties;
 use crate::runner::Scratch;
-use forge_adapters::encoding;
 use forge_adapters::ffmpeg::codec::Word;
 use forge_adapters::ffmpeg::estimates::frame_ns;
 use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_US_MAX, TIMESCALE_MAX, Track};
@@ -19,6 +18,7 @@ use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::ProbeResult;
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
+use forge_spec::encoding;
 
 /// The minimum encoding time of a default segment, which keeps the overhead of starting ffmpeg below 10%.
 const SEGMENT_NS_MIN: u64 = 4_000_000_000;
@@ -411,7 +411,7 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
 #[cfg(test)]
 mod tests {
     use super::*;
-    use forge_adapters::faults::Faults;
+    use forge_spec::faults::Faults;
     use serde_json::{Value, json};
 
     /// Cuts two hours of 1080p whose source has a keyframe every `gop` frames. Returns the segments and the warnings.

@@ -18,15 +18,15 @@ use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, denials, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Observer, Usage};
-use forge_adapters::command::undeclared::Discarded;
-use forge_adapters::command::{
-    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, TaskResult, fields_of,
-};
-use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{Call, Payload, Spec, VALUE_BYTES_MAX};
 use forge_contract::adapter::Fault;
 use forge_event::{FailureCode, LeaseId};
 use forge_kernels::host::Stop;
+use forge_tasks::command::undeclared::Discarded;
+use forge_tasks::command::{
+    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, TaskResult, fields_of,
+};
+use forge_tasks::python::record::{self, Status};
+use forge_tasks::python::{Call, Payload, Spec, VALUE_BYTES_MAX};
 use interruption::Interruption;
 use reads::READ_BYTES_MAX;
 use std::path::Path;

@@ -17,12 +17,12 @@ use crate::attempt::{Contents, Placement};
 use crate::blobs::ShardBlobs;
 use crate::runner::{Isolation, SharedInputs, Worker, parents};
 use batch::Batch;
-use forge_adapters::command::{INLINE_VALUE_BYTES_MAX, InputFile, TaskValue};
-use forge_adapters::python::{self, Payload, Spec};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::message::WorkerGroup;
+use forge_tasks::command::{INLINE_VALUE_BYTES_MAX, InputFile, TaskValue};
+use forge_tasks::python::{self, Payload, Spec};
 use interpreters::Interpreter;
 use process::Process;
 use std::collections::{BTreeSet, VecDeque};
@@ -177,7 +177,7 @@ impl Executor for Calls {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, blobs)?;
         let Some(digest) = spec.items.blob() else { return Ok(()) };
-        let slice = |call: python::Call| forge_adapters::command::Slice {
+        let slice = |call: python::Call| forge_tasks::command::Slice {
             digest,
             offset: call.pickle.start,
             bytes: call.pickle.end - call.pickle.start,

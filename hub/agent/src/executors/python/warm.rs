@@ -9,11 +9,11 @@ use crate::executors::gpus::Assigned;
 use crate::executors::idle::Idle;
 use crate::executors::volumes::Volume;
 use crate::runner::SharedInputs;
-use forge_adapters::encoding::encode;
-use forge_adapters::python::Spec;
 use forge_event::{Digest, JobId, Resources};
 use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
+use forge_spec::encoding::encode;
+use forge_tasks::python::Spec;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

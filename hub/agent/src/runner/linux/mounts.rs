@@ -6,7 +6,7 @@ use crate::runner::message::{
     CommandProfile, Context, HOME, MOUNTED_BASE, MOUNTED_CACHE, Mount, NOBODY, Profile, TMP, USER, WORK,
 };
 use crate::runner::tree;
-use forge_adapters::command::{ClientFolder, ClientPaths};
+use forge_tasks::command::{ClientFolder, ClientPaths};
 use rustix::fs::{CWD, StatVfsMountFlags, statvfs};
 use rustix::mount::{
     MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind_recursive, mount_change, mount_remount, unmount,

@@ -3,8 +3,8 @@
 use super::{SharedInputs, Workspace, parents, staged_bytes};
 use crate::runner::scratch::unwritable;
 use crate::runner::{staging, tree};
-use forge_adapters::command::{EntryKind, InputFile};
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::{EntryKind, InputFile};
 use rustix::fs::Mode;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -3,7 +3,7 @@
 use super::{Workspace, create_folder, is_root, last_name, parents};
 use crate::runner::client_paths;
 use crate::runner::message::{HOME, Mount, NOBODY, TMP, WORK};
-use forge_adapters::command::ClientPaths;
+use forge_tasks::command::ClientPaths;
 use rustix::fs::{AtFlags, Mode, OFlags, openat, symlinkat, unlinkat};
 use std::fs::File;
 use std::io::{self, Write};

@@ -4,9 +4,9 @@ use super::{Workspace, staged_bytes};
 use crate::runner::scratch::unwritable;
 use crate::runner::workdir::Workdir;
 use crate::runner::{staging, tree};
-use forge_adapters::command::{EntryKind, InputFile, Invocation};
 use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
+use forge_tasks::command::{EntryKind, InputFile, Invocation};
 use std::os::fd::AsFd;
 
 impl Workspace {

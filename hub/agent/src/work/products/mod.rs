@@ -8,12 +8,12 @@ mod tests;
 
 use crate::attempt::{Attempt, Contents, Log, Logs, OutputFile, Stream};
 use crate::blobs::{ShardBlobs, Upload, is_refusal};
-use forge_adapters::command::{
-    self, CallSums, EntryKind, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
-};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
+use forge_tasks::command::{
+    self, CallSums, EntryKind, Outputs, PACK_BYTES_MAX, Slice, TaskResult, TaskValue, TreeEntry,
+};
 use piece::{Piece, Source, concatenate};
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,9 +2,9 @@
 
 use crate::attempt::{Contents, Log};
 use crate::machine::disk::split;
-use forge_adapters::command::Slice;
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
+use forge_tasks::command::Slice;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;

@@ -4,9 +4,9 @@ use super::*;
 use crate::attempt::{Attempt, Contents, OutputFile, Stream};
 use crate::blobs::ShardBlobs;
 use crate::blobs::tests::Rig;
-use forge_adapters::command::TreeEntry;
-use forge_adapters::command::{Slice, TaskResult};
 use forge_event::{Digest, JobId, LeaseId};
+use forge_tasks::command::TreeEntry;
+use forge_tasks::command::{Slice, TaskResult};
 use std::io::Write;
 
 const JOB: JobId = JobId(7);

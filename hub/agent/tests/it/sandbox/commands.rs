@@ -2,10 +2,10 @@
 
 use super::job::{Job, script, with, with_namespaces};
 use super::runner::{SANDBOXES, failure, marker, sleepers};
-use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
 use forge_agent::runner::{ProcessSpec, Sandbox};
 use forge_event::FailureCode;
+use forge_tasks::command::Outcome;
 use forge_test_support::skip;
 use serde_json::json;
 

@@ -1,7 +1,6 @@
 //! Runs the tasks of a command job through the executor, without a hub.
 
 use super::runner::SANDBOXES;
-use forge_adapters::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
 use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::host::{Host, Stop};
@@ -11,6 +10,7 @@ use forge_conformance::MemoryBlobs;
 use forge_event::{DurationMs, LeaseId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_protocol::TaskTerms;
+use forge_tasks::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
 use serde_json::{Value, json};
 use std::any::Any;
 use std::io::Read;

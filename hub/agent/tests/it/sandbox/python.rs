@@ -2,9 +2,6 @@
 
 use super::job::confining;
 use super::runner::{SANDBOXES, failure};
-use forge_adapters::command::{Outcome, TaskResult, TaskValue};
-use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{Payload, Python};
 use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::executors::python::Calls;
@@ -16,6 +13,9 @@ use forge_event::{Digest, DurationMs, EventIndex, FailureCode, ProjectId, Resour
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_protocol::TaskTerms;
 use forge_protocol::message::WorkerGroup;
+use forge_tasks::command::{Outcome, TaskResult, TaskValue};
+use forge_tasks::python::record::{self, Status};
+use forge_tasks::python::{Payload, Python};
 use serde_json::json;
 use std::any::Any;
 use std::sync::LazyLock;

@@ -2,7 +2,7 @@
 
 use super::job::{Job, script};
 use super::runner::SANDBOXES;
-use forge_adapters::command::Outcome;
+use forge_tasks::command::Outcome;
 use rustix::fs::{Access, access};
 
 /// Returns whether this process can use a cgroup controller. That needs cgroup v1, because a test has no cgroup to

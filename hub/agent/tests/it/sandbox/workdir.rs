@@ -2,7 +2,7 @@
 
 use super::job::{Job, script, with};
 use super::runner::SANDBOXES;
-use forge_adapters::command::Outcome;
+use forge_tasks::command::Outcome;
 use serde_json::{Value, json};
 
 const FILES: [(&str, &str); 4] = [("data/a", "a"), ("data/deep/b", "b"), ("kept", "k"), ("log", "old")];

@@ -5,10 +5,10 @@ use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output;
 use anyhow::Context as _;
-use forge_adapters::results::report::{Content, OutputFile, Report};
 use forge_charts::heatmap::Panels;
 use forge_charts::time_series::Lines;
 use forge_client::{Client, Request};
+use forge_spec::results::report::{Content, OutputFile, Report};
 use std::fs::File;
 use std::path::Path;
 

@@ -9,11 +9,11 @@ use crate::session::{Session, ids};
 use crate::submission::after::check_can_succeed;
 use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::warn;
-use forge_adapters::command::{Axis, Pattern, WRITABLE};
 use forge_api::dependency::DependencyRequest;
 use forge_api::job::Job;
 use forge_api::task::{Task, TaskState};
 use forge_client::{Body, Request};
+use forge_tasks::command::{Axis, Pattern, WRITABLE};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -248,7 +248,7 @@ async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for Task { mut params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
             // Calls can differ in which arguments they show, and a name such as `seed` is not valid for a parameter.
-            if kind == forge_adapters::python::KIND {
+            if kind == forge_tasks::python::KIND {
                 params.retain(|name, _| name == "item");
             }
             // The first row is the header.

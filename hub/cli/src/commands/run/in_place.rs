@@ -6,7 +6,7 @@ use crate::terminal::output;
 use base64::Engine;
 use flate2::Compression;
 use flate2::write::ZlibEncoder;
-use forge_adapters::command::in_place::{InPlace, Marker};
+use forge_tasks::command::in_place::{InPlace, Marker};
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -54,7 +54,7 @@ fn mark() -> io::Result<Marker> {
     Ok(Marker { inode: file.metadata()?.ino(), offset, ..marker })
 }
 
-/// Returns the value of [`ENVIRONMENT`](forge_adapters::command::in_place::ENVIRONMENT) for tasks in `folder`.
+/// Returns the value of [`ENVIRONMENT`](forge_tasks::command::in_place::ENVIRONMENT) for tasks in `folder`.
 pub fn environment(exported: Exported, folder: &str) -> Result<String, Failure> {
     let mut variables = BTreeMap::new();
     for (name, value) in std::env::vars_os() {

@@ -5,8 +5,8 @@ use super::workdir;
 use crate::arguments::flags::{Flags, Setting};
 use crate::submission::after::After;
 use clap::{Arg, Args};
-use forge_adapters::command::TaskOptions;
 use forge_api::submit::JobRequest;
+use forge_tasks::command::TaskOptions;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 

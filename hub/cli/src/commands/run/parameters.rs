@@ -9,8 +9,8 @@ use crate::remote::url::{self, is_url};
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::join;
 use bytes::Bytes;
-use forge_adapters::command::{self, Axis, Grid, Table, TaskInput, Unknown};
 use forge_event::Digest;
+use forge_tasks::command::{self, Axis, Grid, Table, TaskInput, Unknown};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 

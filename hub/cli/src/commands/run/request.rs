@@ -11,11 +11,11 @@ use crate::arguments::flags;
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::{self, Format, join};
 use clap::ValueEnum;
-use forge_adapters::command::in_place::{ENVIRONMENT, InPlace};
-use forge_adapters::command::{self, ClientPaths, Spec, TaskOptions};
 use forge_api::fields::Request as _;
 use forge_event::ProjectId;
 use forge_projections::FieldFault;
+use forge_tasks::command::in_place::{ENVIRONMENT, InPlace};
+use forge_tasks::command::{self, ClientPaths, Spec, TaskOptions};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -276,7 +276,7 @@ fn option_at(options: &RunOptions, pointer: &str) -> String {
     if field == "each"
         && let Some(each) = index.and_then(|index| options.each.get(index))
     {
-        format!("`--each {}`", forge_adapters::faults::excerpt(each))
+        format!("`--each {}`", forge_spec::faults::excerpt(each))
     } else if pointer.ends_with("/assume_unchanged") {
         "`--set assume_unchanged`".into()
     } else if flags::SETTINGS.contains(&field) {

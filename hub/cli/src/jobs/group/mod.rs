@@ -173,7 +173,7 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
     let mut group_of_retries = None;
     for row in &retryable {
         let mut body = body.clone();
-        body["failed_only"] = (failed_only && forge_adapters::has_tasks(&row.kind)).into();
+        body["failed_only"] = (failed_only && forge_tasks::has_tasks(&row.kind)).into();
         group_of_retries = post(session, row, "retry", &body).await?.group;
     }
     let id = group_of_retries.as_ref().map_or(id, |group| &group.id);

@@ -3,7 +3,7 @@
 //! Every step below the folder is relative to an open directory and refuses symbolic links, so neither a name nor a
 //! link, even one that appears meanwhile, leads outside.
 
-use forge_adapters::command::check_path;
+use forge_tasks::command::check_path;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 use std::fs::File;

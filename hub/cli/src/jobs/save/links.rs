@@ -5,10 +5,10 @@
 
 use super::Save;
 use super::tally::Effect;
-use forge_adapters::command::resolve_link;
 use forge_api::saving::parents;
 use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
+use forge_tasks::command::resolve_link;
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::os::unix::fs::MetadataExt;

@@ -1,8 +1,8 @@
 //! The names under which the outputs of a task may be saved.
 
-use forge_adapters::command::Pattern;
 use forge_api::saving::unnamed_version_control;
 use forge_api::task::TaskOutput;
+use forge_tasks::command::Pattern;
 use std::io;
 
 /// Why an output is skipped: in its location, a file could be run as the user. This is only a warning, since a task may

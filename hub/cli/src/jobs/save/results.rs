@@ -5,7 +5,6 @@ use crate::jobs::results;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output;
-use forge_adapters::command::TreeEntry;
 use forge_api::file::{output_name, sanitize};
 use forge_api::group::Group;
 use forge_api::job::{Job, JobState};
@@ -13,6 +12,7 @@ use forge_api::readable::counted;
 use forge_api::task::{TaskOutput, TaskState};
 use forge_client::Request;
 use forge_event::JobId;
+use forge_tasks::command::TreeEntry;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ pub async fn job(session: &Session, id: &str, folder: &Path) -> Result<Vec<PathB
 /// apart from the outputs of tasks, which go into a folder for each job.
 pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     let succeeded = group.rows.iter().filter(|row| row.state == JobState::Succeeded);
-    let (with_tasks, built_in): (Vec<_>, Vec<_>) = succeeded.partition(|row| forge_adapters::has_tasks(&row.kind));
+    let (with_tasks, built_in): (Vec<_>, Vec<_>) = succeeded.partition(|row| forge_tasks::has_tasks(&row.kind));
     let mut jobs: Vec<_> = futures::stream::iter(built_in)
         .map(|row| fetch(session, &row.job))
         .buffered(DOWNLOADS_MAX)

@@ -5,11 +5,11 @@
 use super::{Protected, Save};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
-use forge_adapters::command::resolve_link;
 use forge_api::private::is_version_control;
 use forge_api::readable::counted;
 use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
+use forge_tasks::command::resolve_link;
 use std::io::{self, Read};
 
 /// Refuses an entry whose path has a version-control folder in it.

@@ -6,12 +6,12 @@ use super::log_reader::{LogReader, text};
 use crate::jobs::command_output;
 use crate::session::Session;
 use crate::terminal::output::{escaped_line, shell_word};
-use forge_adapters::command::Spec;
 use forge_api::job::Job;
 use forge_api::task::Task;
 use forge_api::task_log::LogStream;
 use forge_api::tree::InputTree;
 use forge_client::Request;
+use forge_tasks::command::Spec;
 use std::path::{Path, PathBuf};
 
 /// How much of the end of each task's stderr is searched.

@@ -131,7 +131,7 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
         format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
     } else if count == 0 {
         format!("no task of {id} has {state}{}", if job.state.is_final() { "" } else { " yet" })
-    } else if state == TaskState::Succeeded && job.kind == forge_adapters::command::KIND && !has_outputs(job) {
+    } else if state == TaskState::Succeeded && job.kind == forge_tasks::command::KIND && !has_outputs(job) {
         format!("{id} has no outputs; submit it again with `--output PATH`")
     } else {
         format!("the tasks of {id} that {state} have no output files")
@@ -142,7 +142,7 @@ fn hint_at_outputs(format: Format, job: &Job) {
     if has_outputs(job) && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(format, &how_to_download(job));
     }
-    if job.kind == forge_adapters::python::KIND && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
+    if job.kind == forge_tasks::python::KIND && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
         output::hint(
             format,
             &format!("get the values in Python with `forge_hub.Client().job(\"{}\").result()`", job.id),

@@ -77,7 +77,7 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         let rows = counted(rows_with_unshown_fields as u64, "row");
         output::warn(&format!("some fields of {rows} have no column; `forge job result {id} -o json` has them all"));
     }
-    if has_stdout && job.kind == forge_adapters::python::KIND {
+    if has_stdout && job.kind == forge_tasks::python::KIND {
         output::hint(format, &format!("see what the function has printed with `forge logs {id}`"));
     } else if has_stdout && field_names.is_empty() {
         let columns = "to get columns, make its last line a JSON object";

@@ -2,14 +2,14 @@
 
 use crate::components::confirmation;
 use crate::form::{Form, GIB};
-use forge_adapters::command::Spec;
-use forge_adapters::fields::duration;
 use forge_api::job::{Job, TaskProgress};
 use forge_api::readable::{binary_bytes, counted, span};
 use forge_api::remedy::RaisedLimit::{self, *};
 use forge_api::task::{Cause, FailureGroup};
 use forge_api::{Code, Problem};
 use forge_event::DurationMs;
+use forge_spec::fields::duration;
+use forge_tasks::command::Spec;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 

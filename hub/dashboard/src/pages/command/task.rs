@@ -38,7 +38,7 @@ const IMAGE_TYPES: [(&str, &str); 5] =
 pub fn cause_label(job: &Job, cause: Cause) -> String {
     match cause {
         // A Python worker that exits during a call has failed even if its exit code is 0.
-        Cause::Exit if job.kind == forge_adapters::python::KIND => "Worker exited".into(),
+        Cause::Exit if job.kind == forge_tasks::python::KIND => "Worker exited".into(),
         Cause::Exit => "Non-zero exit".into(),
         _ => label(cause.name()),
     }

@@ -5,12 +5,12 @@ use crate::charts::{bar, time_series};
 use crate::components::{MISSING, Properties, label, link, status, table};
 use crate::pages::log::FAILED_CHECKS;
 use crate::session::Session;
-use forge_adapters::results::report::Table;
 use forge_api::activity::{Activity, CheckOutcomes, Minute};
 use forge_api::cluster::{Cluster, MemberRole};
 use forge_api::cluster_summary::{ClusterSummary, CreditSummary, FleetSize, WorkSummary};
 use forge_api::readable::{counted, credits, grouped, rounded_to};
 use forge_event::Permission;
+use forge_spec::results::report::Table;
 use maud::{Markup, html};
 
 /// The number of minutes that a node's activity covers once it has been running for an hour.

@@ -3,9 +3,9 @@
 use crate::text;
 use core::ops::RangeInclusive;
 use core::str::FromStr;
-use forge_adapters::fields::{Entries, Format, Type};
 use forge_event::limits::{LABELS_MAX, NAME_BYTES_MAX};
 use forge_event::{Credits, DurationMs};
+use forge_spec::fields::{Entries, Format, Type};
 use serde_json::{Value, json};
 
 const SINGLE_LINE: &str = r"^[^\u0000-\u001f\u007f-\u009f]*$";

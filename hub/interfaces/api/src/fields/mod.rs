@@ -1,16 +1,16 @@
-//! Declares request bodies with the field descriptions of [`forge_adapters::fields`].
+//! Declares request bodies with the field descriptions of [`forge_spec::fields`].
 
 pub(crate) mod formats;
 
-use forge_adapters::faults::Faults;
-use forge_adapters::fields::Type;
 use forge_contract::FieldFault;
+use forge_spec::faults::Faults;
+use forge_spec::fields::Type;
 use serde::de::DeserializeOwned;
 use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{AdditionalProperties, Object, Schema, SchemaType};
 
-pub use forge_adapters::faults::suggestion;
-pub use forge_adapters::fields::parse;
+pub use forge_spec::faults::suggestion;
+pub use forge_spec::fields::parse;
 
 /// A request body, declared with the `request!` macro.
 pub trait Request: DeserializeOwned {
@@ -58,17 +58,17 @@ pub(crate) fn openapi_schema(body: &Type, description: &str) -> RefOr<Schema> {
 
 /// Declares a request body: its Rust type, its validation and its OpenAPI schema.
 ///
-/// Fields are written as for [`forge_adapters::described`]. An enum is internally tagged by the field named after `by`.
+/// Fields are written as for [`forge_spec::described`]. An enum is internally tagged by the field named after `by`.
 /// The `@impl` form attaches a description to an existing type.
 macro_rules! request {
     ($(#[doc = $doc:literal])* pub struct $type:ident $fields:tt) => {
-        forge_adapters::described! {
+        forge_spec::described! {
             $(#[doc = $doc])*
             #[derive(Clone, PartialEq, Default, Debug, serde::Serialize, serde::Deserialize)]
             pub struct $type $fields
         }
 
-        $crate::fields::request!(@impl $type, concat!($($doc),*), forge_adapters::fields::Type::Object($type::fields()));
+        $crate::fields::request!(@impl $type, concat!($($doc),*), forge_spec::fields::Type::Object($type::fields()));
     };
     ($(#[doc = $doc:literal])* pub enum $type:ident by $tag:literal {
         $($(#[doc = $variant_doc:literal])* $variant:ident = $name:literal $({
@@ -85,7 +85,7 @@ macro_rules! request {
         }
 
         $crate::fields::request!(@impl $type, concat!($($doc),*), {
-            use forge_adapters::fields::{self, Type};
+            use forge_spec::fields::{self, Type};
             Type::AnyOf(vec![$(Type::Object(vec![
                 fields::required($tag, Type::Enum(&[$name]), concat!($($variant_doc),*).trim()),
                 $($(fields::$presence(stringify!($field), $($argument,)+ concat!($($field_doc),*).trim()),)*)?
@@ -94,7 +94,7 @@ macro_rules! request {
     };
     (@impl $type:ident, $doc:expr, $description:expr) => {
         impl $crate::fields::Request for $type {
-            fn describe() -> forge_adapters::fields::Type {
+            fn describe() -> forge_spec::fields::Type {
                 $description
             }
         }

@@ -64,10 +64,8 @@ impl From<Remedy> for Suggestion {
             }
             Relax(change, count) => Suggestion { additional_agents: Some(count), ..row!("{change}") },
             AddAgent(_, _, required)
-                if let Some(agent) = required
-                    .software
-                    .first()
-                    .and_then(|name| forge_adapters::command::software::describe_agent(name)) =>
+                if let Some(agent) =
+                    required.software.first().and_then(|name| forge_tasks::command::software::describe_agent(name)) =>
             {
                 row!("connect {agent}")
             }

@@ -25,7 +25,7 @@ const WAITING_BYTES_MAX: usize = 512 << 20;
 const PROJECT_WAITING_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_adapters::command::PACK_BYTES_MAX);
+const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_tasks::command::PACK_BYTES_MAX);
 
 /// Why an attachment has no place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,7 +1,7 @@
 //! OpenAPI schemas of each job kind's spec and result, generated from the adapters' field descriptions.
 
-use forge_adapters::fields::{Presence, Type};
-use forge_adapters::results::{File, Float};
+use forge_spec::fields::{Presence, Type};
+use forge_spec::results::{File, Float};
 use serde_json::{Map, Value, json};
 
 /// Adds a schema for each kind's spec, references them from `JobRequest`, and lists the kinds that requests can name.

@@ -3,13 +3,13 @@
 use super::Lease;
 use crate::handle::retired::Reader;
 use crate::records::FoundJob;
-use forge_adapters::command::TaskResult;
 use forge_api::attempt::Attempt;
 use forge_api::set_aside::{AgentFailure, NamedAgent};
 use forge_api::task::TaskFailure;
 use forge_event::{AgentId, AttemptNumber, EventIndex, RequeueReason, Run, ShardId, ShardIndex};
 use forge_projections::scheduler::Grant;
 use forge_projections::{EndedAttempt, RowOutcome};
+use forge_tasks::command::TaskResult;
 use std::collections::BTreeMap;
 use std::io;
 

@@ -2,11 +2,11 @@
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::records::unreadable;
-use forge_adapters::command::TaskResult;
 use forge_api::Problem;
 use forge_api::task_verification::Assurance;
 use forge_event::{Abandonment, AttemptNumber, RequeueReason, ShardIndex};
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
+use forge_tasks::command::TaskResult;
 
 /// Returns the assurance of a row, unless its task was cancelled.
 pub(super) fn of(table: &TaskTable, row: &TaskRow) -> Option<Assurance> {

@@ -6,13 +6,13 @@
 use crate::bodies;
 use crate::handle::Hub;
 use crate::handle::retired::Reader;
-use forge_adapters::command::{FIELDS_BYTES_MAX, TaskValue, fields_of};
-use forge_adapters::python::record::HEADER_BYTES;
-use forge_adapters::python::{Source, Spec};
 use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::jobs::patched_spec;
+use forge_tasks::command::{FIELDS_BYTES_MAX, TaskValue, fields_of};
+use forge_tasks::python::record::HEADER_BYTES;
+use forge_tasks::python::{Source, Spec};
 use serde_json::{Map, Number, Value};
 use std::ops::Range;
 

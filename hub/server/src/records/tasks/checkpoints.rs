@@ -1,10 +1,10 @@
 //! Finds the last checkpoint of a task, so that a download and a retry get the same one.
 
 use crate::handle::retired::Reader;
-use forge_adapters::command::TaskResult;
 use forge_event::{JobId, ShardIndex, TaskCheckpoint};
 use forge_projections::jobs::{AttemptCheckpoint, Job};
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
+use forge_tasks::command::TaskResult;
 use std::io;
 
 /// The latest checkpoint that a task has saved.

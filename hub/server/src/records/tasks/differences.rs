@@ -1,9 +1,9 @@
 //! Explains how two runs of a task differ. Whether they agree is for the rules to say.
 
-use forge_adapters::command::{self, TaskResult};
 use forge_api::dispute::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
+use forge_tasks::command::{self, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Says how two runs have ended, unless they have ended alike.

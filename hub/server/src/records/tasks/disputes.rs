@@ -4,13 +4,13 @@ use super::differences;
 use super::table::{Rows, TaskTable};
 use crate::records::blobs::blob_problem;
 use crate::records::unreadable;
-use forge_adapters::command::TaskResult;
 use forge_api::Problem;
 use forge_api::dispute::{DIFFERENCES_MAX, DisputedRun, Disputes, TaskDispute};
 use forge_api::task::{LISTED_OUTPUTS_MAX, one_line};
 use forge_event::{Abandonment, AttemptNumber, ShardIndex};
 use forge_projections::jobs::{Dispute, DisputedResult};
 use forge_projections::{RowOutcome, TaskRow};
+use forge_tasks::command::TaskResult;
 use std::sync::Arc;
 
 /// One run of a task that has a result.

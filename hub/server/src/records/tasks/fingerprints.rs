@@ -4,7 +4,6 @@ use super::table::{Entry, Rows};
 use super::workdir;
 use crate::records::blobs::blob_problem;
 use crate::records::unreadable;
-use forge_adapters::{command, python};
 use forge_api::receipt::{FileSet, Files};
 use forge_api::saving::unnamed_version_control;
 use forge_api::task::TaskOutput;
@@ -12,6 +11,7 @@ use forge_api::tree::FileEntry;
 use forge_api::{Code, Problem};
 use forge_event::Digest;
 use forge_projections::jobs::Job;
+use forge_tasks::{command, python};
 
 /// An estimate of the memory for each file of a [`FileSet`].
 const FILE_BYTES: u64 = 256;

@@ -6,11 +6,11 @@ use super::tally::{Discards, FIELDS_MAX, Field, Group, GroupKey, Tally, group_ke
 use crate::bodies;
 use crate::records::attempts::tasks::agent_failure;
 use crate::records::unreadable;
-use forge_adapters::command::number;
 use forge_api::Problem;
 use forge_api::discarded::{DiscardedFiles, DiscardedSummary};
 use forge_api::set_aside::AgentFailure;
 use forge_api::task::{ColumnSource, FailureGroup, TaskColumn, TaskFailure, TaskSummary};
+use forge_tasks::command::number;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

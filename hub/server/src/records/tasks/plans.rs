@@ -1,10 +1,10 @@
 //! Finds the plan that describes a task. The plans of additions are read from disk, one at a time.
 
 use crate::handle::retired::Reader;
-use forge_adapters::command::{self, TaskList, Tasks};
-use forge_adapters::python;
 use forge_event::{JobId, ShardIndex};
 use forge_projections::jobs::{Addition, Job, patched_spec};
+use forge_tasks::command::{self, TaskList, Tasks};
+use forge_tasks::python;
 use std::cell::RefCell;
 use std::io;
 use std::rc::Rc;

@@ -12,8 +12,7 @@ use crate::records::blobs::{blob_problem, lost};
 use crate::records::{FoundJob, JobSnapshot, unreadable};
 use crate::requester::Requester;
 use crate::storage::blobs::{Owner, View as BlobView};
-use forge_adapters::command::{Parameter, TaskList, TaskResult, TreeEntry, manifest, tree_digest};
-use forge_adapters::{Registry, python};
+use forge_adapters::Registry;
 use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
 use forge_api::task::{Task, TaskOutput, TaskState};
@@ -23,6 +22,8 @@ use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseI
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
+use forge_tasks::command::{Parameter, TaskList, TaskResult, TreeEntry, manifest, tree_digest};
+use forge_tasks::python;
 use serde_json::{Map, Value};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

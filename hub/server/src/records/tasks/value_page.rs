@@ -8,13 +8,13 @@ use crate::records::blobs::blob_problem;
 use crate::records::{FoundJob, unreadable};
 use crate::requester::Requester;
 use crate::storage::blobs::View;
-use forge_adapters::command::{Slice, TaskValue};
-use forge_adapters::python;
 use forge_api::{Code, Problem};
 use forge_event::{DurationMs, EventIndex, JobId, ProjectId};
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{RowOutcome, World};
+use forge_tasks::command::{Slice, TaskValue};
+use forge_tasks::python;
 use std::sync::Arc;
 
 /// A page ends once it has this many frames, or this many bytes.

@@ -4,7 +4,6 @@ use super::table::{Entry, Rows, TaskTable};
 use crate::records::JobSnapshot;
 use crate::records::blobs::{blob_problem, lost};
 use crate::requester::Requester;
-use forge_adapters::command::{ClientPaths, Spec, TreeEntry};
 use forge_api::change::RETRY_OF;
 use forge_api::saving::{SavingRule, WorkdirChanges};
 use forge_api::task::TaskOutput;
@@ -12,6 +11,7 @@ use forge_api::{Code, Problem};
 use forge_event::JobId;
 use forge_projections::adapter::MemoryCause;
 use forge_projections::jobs::Job;
+use forge_tasks::command::{ClientPaths, Spec, TreeEntry};
 
 /// A page ends with the task that takes it to this many files.
 const PAGE_FILES: usize = 50_000;

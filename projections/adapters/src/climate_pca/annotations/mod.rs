@@ -8,13 +8,13 @@ mod read;
 use super::grid::{Grid, TEXT_BYTES_MAX};
 use super::members::file_fault;
 use super::netcdf::AttributeValue;
-use crate::encoding::{at_most, encode};
-use crate::faults::excerpt;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
+use forge_spec::encoding::{at_most, encode};
+use forge_spec::faults::excerpt;
 use serde::{Deserialize, Serialize};
 
 /// Maximum total size of the annotations, counting 8 bytes per number.

@@ -11,13 +11,13 @@ use crate::climate_pca::calendar::Times;
 use crate::climate_pca::cf::{base_name, is_bounds, split_path, text};
 use crate::climate_pca::netcdf::{AttributeValue, Variable};
 use crate::climate_pca::source::{Dataset, Source};
-use crate::faults::{FileFault, excerpt};
 use crate::number::Number;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_event::FailureCode;
+use forge_spec::faults::{FileFault, excerpt};
 
 /// The attributes that say what stored values mean. They no longer apply once the values are decoded.
 pub(super) const ENCODING: [&str; 10] = [

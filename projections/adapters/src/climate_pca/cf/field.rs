@@ -7,11 +7,11 @@ use crate::climate_pca::grid::Coordinate;
 use crate::climate_pca::netcdf::{Dimension, Variable};
 use crate::climate_pca::source::{Dataset, SampleAxes, Slab};
 use crate::climate_pca::time_axis::{NUMBER_MAX, TimeAxis};
-use crate::faults::{FileFault, excerpt};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use forge_spec::faults::{FileFault, excerpt};
 
 /// How to recognize a kind of axis or coordinate. Everything is matched case-insensitively.
 pub struct Role {

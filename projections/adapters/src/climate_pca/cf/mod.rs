@@ -10,7 +10,6 @@ use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap
 use super::members::{field_fault, file_fault};
 use super::netcdf::{Dimension, Header, Variable};
 use super::source::{Contents, Dataset, ENSEMBLE_MAX, SAMPLES_MAX, SampleAxes, Source};
-use crate::faults::{excerpt, nearest};
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
@@ -18,6 +17,7 @@ use alloc::vec::Vec;
 use field::{Field, LATITUDE, LONGITUDE, VERTICAL};
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
+use forge_spec::faults::{excerpt, nearest};
 
 /// Maximum number of names listed in an error.
 const NAMES_MAX: usize = 20;

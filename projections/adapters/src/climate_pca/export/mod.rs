@@ -7,13 +7,13 @@ use super::catalog::Catalog;
 use super::netcdf::AttributeValue;
 use super::result::ClimatePcaResult;
 use crate::number::Number;
-use crate::results::Float;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use classic::Variable;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
+use forge_spec::results::Float;
 
 /// The indices of the dimensions. Those of the grid follow.
 const MODE: usize = 0;

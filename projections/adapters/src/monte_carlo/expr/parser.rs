@@ -4,13 +4,13 @@
 
 use super::lexer::{Lexer, Token};
 use super::{DEPTH_MAX, ExprFault, FUNCTIONS, Names, OPS_MAX, Op, TEXT_BYTES_MAX, VARIABLES_MAX, Variable};
-use crate::faults::OWN_MODEL_FIX;
-use crate::faults::{excerpt, nearest};
-use crate::results::format::counted;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::FailureCode;
+use forge_spec::faults::OWN_MODEL_FIX;
+use forge_spec::faults::{excerpt, nearest};
+use forge_spec::results::format::counted;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Type {

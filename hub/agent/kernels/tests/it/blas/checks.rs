@@ -5,10 +5,10 @@
 use super::{Real, SplitMix64, bytes, definite, npy, numbers, test_job};
 use forge_adapters::blas::Blas;
 use forge_adapters::blas::payload::TileResult;
-use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_contract::adapter::{Accumulator, Adapter, JobProgress, Plan, PlanHints, Reducer};
 use forge_kernels::blas as kernel;
+use forge_spec::encoding::{decode, encode};
 use serde_json::{Value, json};
 
 /// What happens to a job in which one tile was altered.

@@ -6,11 +6,11 @@ use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::source::Format;
 use forge_adapters::climate_pca::stage::{Input, Payload, ShardResult, Stage, Step};
 use forge_adapters::climate_pca::verify::CHECK_MODES;
-use forge_adapters::encoding::{decode, encode};
 use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_contract::adapter::{Accumulator, Adapter, FinishedStage, JobProgress, Plan, PlanHints, Reducer};
 use forge_event::FailureCode;
 use forge_kernels::host::Host;
+use forge_spec::encoding::{decode, encode};
 use serde_json::{Value, json};
 
 /// A stage's plan, results and accumulator.

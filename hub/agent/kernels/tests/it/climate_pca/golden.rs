@@ -9,14 +9,14 @@ use forge_adapters::climate_pca::map::{CELLS_MAX, Coordinates, Outline};
 use forge_adapters::climate_pca::plan::{MEAN_SHARDS_MAX, TILES_MAX};
 use forge_adapters::climate_pca::source::SAMPLES_MAX;
 use forge_adapters::climate_pca::stage::{Matrix, Payload, Piece, Size, Stage, Step};
-use forge_adapters::encoding::encode;
 use forge_adapters::npy::Dtype;
-use forge_adapters::results::report::Content;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, Reducer};
 use forge_event::Digest;
 use forge_event::digest::hex;
 use forge_event::limits::INLINE_BYTES_MAX;
+use forge_spec::encoding::encode;
+use forge_spec::results::report::Content;
 use serde_json::{Value, json};
 
 #[test]

@@ -1,9 +1,7 @@
 //! The `monte_carlo` checks accept the kernel's results and detect tampering.
 
 use super::run;
-use forge_adapters::encoding::{decode, encode};
 use forge_adapters::exact_sum::Sum;
-use forge_adapters::faults::Faults;
 use forge_adapters::monte_carlo::MonteCarlo;
 use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::monte_carlo::payload::Payload;
@@ -18,6 +16,8 @@ use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_event::FailureCode;
 use forge_kernels::host::Host;
 use forge_kernels::monte_carlo as kernel;
+use forge_spec::encoding::{decode, encode};
+use forge_spec::faults::Faults;
 use serde_json::json;
 
 const CELLS: ShardLayout = ShardLayout { cells: 300, values: 0, part: None };

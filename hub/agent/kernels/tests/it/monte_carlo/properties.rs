@@ -1,11 +1,11 @@
 //! Property tests: results are independent of sharding and merge order, and no input makes the checks panic.
 
 use super::{adapter, run};
-use forge_adapters::encoding::{decode, encode};
 use forge_adapters::monte_carlo::summary::ShardResult;
 use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_contract::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
 use forge_kernels::monte_carlo as kernel;
+use forge_spec::encoding::{decode, encode};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 

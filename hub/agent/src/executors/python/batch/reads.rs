@@ -1,9 +1,9 @@
 //! Answers a worker's requests for its function, its items and other objects.
 
 use super::{Batch, Interruption};
-use forge_adapters::command::Slice;
-use forge_adapters::python::Source;
 use forge_event::Digest;
+use forge_tasks::command::Slice;
+use forge_tasks::python::Source;
 
 /// Maximum size of a part of a pickle that is sent to a worker.
 pub(super) const READ_BYTES_MAX: u64 = 1 << 20;

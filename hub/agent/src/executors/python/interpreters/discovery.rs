@@ -247,7 +247,7 @@ impl Pythons {
         }
         match self.uv(&pythons) {
             Some(uv) => {
-                software.push(forge_adapters::python::UV.into());
+                software.push(forge_tasks::python::UV.into());
                 findings.push(Finding::ok(format!("uv at {}", uv.display())));
             }
             None => findings.push(Finding::note(

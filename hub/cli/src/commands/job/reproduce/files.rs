@@ -2,10 +2,10 @@
 
 use super::{INPUTS, SOFTWARE};
 use anyhow::{Context, bail};
-use forge_adapters::command::{EntryKind, InputFile, Slice, TreeEntry};
 use forge_api::invocation::TaskInvocation;
 use forge_event::{Digest, FailureCode};
 use forge_projections::adapter::{Blobs, Fault};
+use forge_tasks::command::{EntryKind, InputFile, Slice, TreeEntry};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};

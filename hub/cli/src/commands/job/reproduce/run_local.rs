@@ -10,7 +10,6 @@ use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OU
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
 use clap::Args;
-use forge_adapters::command::{self, Outcome, Spec, TaskResult, WRITABLE, manifest};
 use forge_agent::attempt::{Attempt, Contents, OutputFile, Placement, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::executors::gpus::Inventory;
@@ -23,6 +22,7 @@ use forge_api::task::TaskFailure;
 use forge_event::gpu::WHOLE_PERMILLE;
 use forge_event::{GpuSet, LeaseId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
+use forge_tasks::command::{self, Outcome, Spec, TaskResult, WRITABLE, manifest};
 use std::any::Any;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};

@@ -7,8 +7,8 @@ use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
-use forge_adapters::command::VALUES_MAX;
 use forge_event::limits::TIME_LIMIT_MS_MAX;
+use forge_tasks::command::VALUES_MAX;
 use std::collections::BTreeSet;
 
 /// The longest time limit that a task can have.

@@ -4,7 +4,7 @@ use super::directives::{Array, Directives, TIME_SECONDS_MAX};
 use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
-use forge_adapters::command::{BATCH_LAUNCHER, escape_braces};
+use forge_tasks::command::{BATCH_LAUNCHER, escape_braces};
 use std::path::Component;
 
 const LAUNCH: &str = include_str!("launch.sh");
