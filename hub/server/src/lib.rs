@@ -15,11 +15,13 @@
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
 //! * [`telemetry`]: metrics and log lines
 //! * [`handle`]: [`Hub`] and the committed state
-//! * [`blocking`], [`clock`]: threads for blocking work; time and randomness
+//! * [`retired`]: the database of finished jobs and of the rows of tasks
+//! * [`blocking`], [`clock`], `cbor`: threads for blocking work; time and randomness; the encoding of stored state
 
 pub mod blocking;
 pub mod bodies;
 pub mod budget;
+mod cbor;
 pub mod clock;
 pub mod cluster;
 pub mod dispatcher;
@@ -30,6 +32,7 @@ pub mod planner;
 pub mod records;
 mod requester;
 pub mod retention;
+pub mod retired;
 pub mod sequencer;
 pub mod storage;
 mod submission;

@@ -87,7 +87,7 @@ async fn grow(cluster: &mut BenchCluster, added: usize, jobs: usize) -> Result<M
     ensure!(retired == jobs as f64, "expected {jobs} retired jobs, found {retired}");
     let [rss_anon_kib, restart_ms, first_page_ms, failed_page_ms, summary_ms] =
         std::array::from_fn(|at| rounded(median(&samples.iter().map(|sample| sample[at]).collect::<Vec<_>>())));
-    let projection_bytes = std::fs::metadata(data.join(forge_hub::handle::retired::FILE))?.len();
+    let projection_bytes = std::fs::metadata(data.join(forge_hub::retired::FILE))?.len();
     Ok(Measured { jobs, rss_anon_kib, restart_ms, first_page_ms, failed_page_ms, summary_ms, projection_bytes })
 }
 

@@ -4,7 +4,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::Outcomes;
 use forge_event::{Event, JobId, Run};
-use forge_hub::handle::retired::RetiredJobs;
+use forge_hub::retired::RetiredJobs;
 use forge_projections::World;
 use forge_projections::jobs::Job;
 use std::collections::BTreeMap;

@@ -74,7 +74,7 @@ mod verified_rows_are_right;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
-use forge_hub::handle::retired::RetiredJobs;
+use forge_hub::retired::RetiredJobs;
 use forge_log::{CommittedBatch, Status};
 use forge_projections::World;
 use std::collections::BTreeSet;

@@ -7,7 +7,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{End, Lifecycle, Lifecycles};
 use forge_event::{EventIndex, JobId};
-use forge_hub::handle::retired::{RetiredJobs, merge};
+use forge_hub::retired::{RetiredJobs, merge};
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredJob, World};
 use std::io;

@@ -1,8 +1,8 @@
 //! The committed state: written by the log, read by everything else.
 
-use super::cbor;
 use super::horizon;
-use super::retired::{self, RetiredJobs};
+use crate::cbor;
+use crate::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId};
 use forge_log::{CommittedBatch, FrozenState, Log, Machine, SnapshotReader};

@@ -1,13 +1,11 @@
 //! [`Hub`], the handle through which subsystems submit commands, read the committed state and subscribe to events.
 
 mod blob_health;
-mod cbor;
 pub mod committed;
 pub mod horizon;
 mod leader_health;
 mod progress;
 mod queues;
-pub mod retired;
 mod rules_health;
 mod samples;
 
@@ -18,6 +16,7 @@ pub use rules_health::{HaltFlag, rules_health};
 pub use samples::{SAMPLE_PAGE_MAX, SampleSource};
 
 use crate::clock::Clock;
+use crate::retired::RetiredJobs;
 use committed::{CommittedWorld, Voided};
 use forge_event::{Digest, EventIndex, JobId, NodeId, Term};
 use forge_log::{CommittedBatch, Log, NotReady};
@@ -25,7 +24,6 @@ use forge_projections::{Adapters, Command, CommandError, Committed, World};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use leader_health::LeaderHealth;
 use progress::ProgressTable;
-use retired::RetiredJobs;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use super::data_dir::{LOG_DIR, check_version};
 use super::init::NoPeers;
 use crate::clock::Clock;
 use crate::handle::committed::CommittedWorld;
-use crate::handle::retired::RetiredJobs;
+use crate::retired::RetiredJobs;
 use forge_adapters::Registry;
 use forge_event::{EventIndex, Fact, NodeId};
 use forge_log::{Appended, Log, OpenError, Options, RaftLog};

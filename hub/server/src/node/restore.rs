@@ -10,7 +10,7 @@ use super::init::{InitError, NewDir, Settings, node_file};
 use super::offline::{OfflineError, OfflineLog};
 use super::recover::new_incarnation;
 use crate::handle::committed::CommittedWorld;
-use crate::handle::retired::RetiredJobs;
+use crate::retired::RetiredJobs;
 use crate::storage::backup::{Backup, BackupError, Object};
 use crate::storage::blobs::{self, BlobDir};
 use forge_event::{CLUSTER_FORMAT, Digest, EventIndex, NodeId, NodeMoved, RELEASE};

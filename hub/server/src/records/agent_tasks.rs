@@ -9,7 +9,7 @@ use super::snapshot::JobScan;
 use super::tasks::running_task;
 use super::{Snapshot, on_thread};
 use crate::bodies;
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_api::Problem;
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_event::{AgentId, Event, EventIndex, JobId, Phase, ProjectId, Run, Runs, ShardIndex};

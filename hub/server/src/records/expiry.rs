@@ -2,7 +2,7 @@
 
 use super::{Snapshot, on_thread, read_with};
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_api::Problem;
 use forge_event::{BlobDeleted, Event, JobDeleted, JobId, ProjectId, Timestamp};
 use forge_projections::World;

@@ -1,12 +1,12 @@
 //! Finds and totals the jobs of groups, which may be in the state or retired.
 
-pub use crate::handle::retired::Member;
+pub use crate::retired::Member;
 
 use super::snapshot::JobScan;
 use super::{Snapshot, job_files, on_thread};
 use crate::budget::Meter;
-use crate::handle::retired::Reader;
 use crate::requester::Requester;
+use crate::retired::Reader;
 use crate::storage::blobs::View;
 use forge_api::group::{Group, GroupId, GroupSummary, JOBS_MAX};
 use forge_api::{Code, Problem};

@@ -30,7 +30,7 @@ pub use snapshot::{JobSnapshot, Snapshot};
 
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
-use crate::handle::retired::Condition;
+use crate::retired::Condition;
 use forge_api::{Code, Problem};
 use forge_event::JobId;
 use forge_projections::World;

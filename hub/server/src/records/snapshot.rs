@@ -2,7 +2,7 @@
 
 use super::{FoundJob, unreadable};
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_api::Problem;
 use forge_event::{EventIndex, JobId};
 use forge_projections::World;

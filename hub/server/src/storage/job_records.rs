@@ -2,7 +2,7 @@
 
 use crate::blocking::{block_on, spawn_blocking};
 use crate::handle::Hub;
-use crate::handle::retired::{Condition, FILE, RetiredJobs};
+use crate::retired::{Condition, FILE, RetiredJobs};
 use bytes::Bytes;
 use forge_event::NodeId;
 use forge_log::Log;

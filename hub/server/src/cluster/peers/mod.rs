@@ -20,8 +20,8 @@ pub use statuses::PeerStatuses;
 
 use super::installed::Installed;
 use crate::handle::BlobHealth;
-use crate::handle::retired::Condition;
 use crate::handle::{COMMAND_TIMEOUT, CommandResult, Hub};
+use crate::retired::Condition;
 use bytes::Bytes;
 use forge_event::NodeId;
 use forge_log::files::{Files, RealFiles};

@@ -1,8 +1,8 @@
 //! A task's attempts: those that have ended, the one in its row, and those that are running. The rules number them.
 
 use super::Lease;
-use crate::handle::retired::Reader;
 use crate::records::FoundJob;
+use crate::retired::Reader;
 use forge_api::attempt::Attempt;
 use forge_api::set_aside::{AgentFailure, NamedAgent};
 use forge_api::task::TaskFailure;

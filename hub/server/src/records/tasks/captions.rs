@@ -5,7 +5,7 @@
 
 use crate::bodies;
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
 use forge_projections::adapter::{Blobs, Fault};

@@ -1,6 +1,6 @@
 //! Finds the last checkpoint of a task, so that a download and a retry get the same one.
 
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_event::{JobId, ShardIndex, TaskCheckpoint};
 use forge_projections::jobs::{AttemptCheckpoint, Job};
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};

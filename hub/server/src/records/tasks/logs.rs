@@ -2,10 +2,10 @@
 
 use super::table::running_task;
 use crate::cluster::peers::Peers;
-use crate::handle::retired::Reader;
 use crate::records::blobs::{read_slice, storage_problem};
 use crate::records::{FoundJob, on_thread, unreadable};
 use crate::requester::Requester;
+use crate::retired::Reader;
 use crate::storage::blobs::Owner;
 use forge_api::task_log::{LogChunk, LogSource, LogStream};
 use forge_api::{Code, Problem};

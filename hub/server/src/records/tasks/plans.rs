@@ -1,6 +1,6 @@
 //! Finds the plan that describes a task. The plans of additions are read from disk, one at a time.
 
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_event::{JobId, ShardIndex};
 use forge_projections::jobs::{Addition, Job, patched_spec};
 use forge_tasks::command::{self, TaskList, Tasks};

@@ -2,7 +2,7 @@
 
 use super::checkpoints::{self, LastCheckpoint};
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
+use crate::retired::Reader;
 use forge_event::{FailureCode, JobId, ShardIndex};
 use forge_projections::TaskRow;
 use forge_projections::adapter::Fault;

@@ -7,10 +7,10 @@ use super::{assurance, disputes};
 use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
 use crate::records::blobs::{blob_problem, lost};
 use crate::records::{FoundJob, JobSnapshot, unreadable};
 use crate::requester::Requester;
+use crate::retired::Reader;
 use crate::storage::blobs::{Owner, View as BlobView};
 use forge_adapters::Registry;
 use forge_api::checkpoint::Checkpoint;
@@ -273,7 +273,7 @@ impl<'a> Rows<'a> {
     /// Filters out the rows that the table does not show, and fails once the request has been cancelled.
     fn visible_rows(
         self,
-        rows: io::Result<crate::handle::retired::Rows>,
+        rows: io::Result<crate::retired::Rows>,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
         let rows = rows.map_err(unreadable)?.map(move |row| {
             self.blobs.ensure_wanted().map_err(blob_problem)?;

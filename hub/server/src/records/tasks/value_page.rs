@@ -3,10 +3,10 @@
 use super::table::lists_rows;
 use crate::bodies;
 use crate::budget::Meter;
-use crate::handle::retired::Reader;
 use crate::records::blobs::blob_problem;
 use crate::records::{FoundJob, unreadable};
 use crate::requester::Requester;
+use crate::retired::Reader;
 use crate::storage::blobs::View;
 use forge_api::{Code, Problem};
 use forge_event::{DurationMs, EventIndex, JobId, ProjectId};

@@ -2,7 +2,7 @@
 
 use super::BlobDir;
 use crate::handle::Hub;
-use crate::handle::retired::RetiredJobs;
+use crate::retired::RetiredJobs;
 use forge_event::{AgentId, Digest, JobId, ProjectId};
 use forge_projections::{TaskBlob, World};
 use std::io;

@@ -7,8 +7,8 @@
 use super::catalog::Revision;
 use super::transfer::blocking;
 use super::{BlobDir, BlobError, BlobStore, Owner, peers, visit_all};
-use crate::handle::retired::Condition;
 use crate::handle::{BlobHealth, Hub, settled_voters};
+use crate::retired::Condition;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Digest, NodeId};
 use futures::StreamExt;

@@ -2,7 +2,7 @@
 
 use super::readings::Readings;
 use crate::handle::Hub;
-use crate::handle::retired::RetiredJobs;
+use crate::retired::RetiredJobs;
 use forge_event::TrustLevel;
 use forge_projections::AccumulatorUsage;
 use forge_projections::World;

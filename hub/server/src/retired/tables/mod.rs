@@ -10,7 +10,7 @@ pub mod classes;
 pub mod dump;
 
 use super::{FILE, Member, Position};
-use crate::handle::cbor;
+use crate::cbor;
 use classes::ClassTables;
 use forge_api::group::GroupId;
 use forge_event::codec::{frame, unframe};

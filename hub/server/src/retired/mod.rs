@@ -206,7 +206,7 @@ fn open_error(path: &Path, error: DatabaseError) -> io::Error {
 
 impl RetiredJobs {
     /// Opens the projection in a data directory. If it is missing or corrupt, an empty one takes its place, which
-    /// [`CommittedWorld::rebuild_retired`](super::committed::CommittedWorld::rebuild_retired) then fills.
+    /// `CommittedWorld::rebuild_retired` then fills.
     ///
     /// # Errors
     /// `ResourceBusy` if another process has it open, or any other I/O error.
@@ -387,7 +387,7 @@ impl RetiredJobs {
     ///
     /// # Errors
     /// `InvalidData` if the projection was built from a different log.
-    pub(super) fn record(&self, before: Head, world: &World) -> io::Result<()> {
+    pub(crate) fn record(&self, before: Head, world: &World) -> io::Result<()> {
         if world.cluster.incarnation().0 == world.head.events + 1 {
             // This batch records a recovery. The projection may be ahead of the surviving log, if it came with a
             // snapshot from the old leader. In that case, undo the changes of the events that were lost.
@@ -430,7 +430,7 @@ impl RetiredJobs {
     ///
     /// # Errors
     /// As for [`RetiredJobs::record`].
-    pub(super) fn adopt(&self, world: &World) -> io::Result<()> {
+    pub(crate) fn adopt(&self, world: &World) -> io::Result<()> {
         let own_head = lock(&self.0.queue).position.head;
         let can_skip_ahead = !world.has_records_on_disk() && own_head.events < world.head.events;
         // A state that was loaded has no changes, so this only checks or advances the position.
@@ -438,7 +438,7 @@ impl RetiredJobs {
     }
 
     /// Writes the queued changes if there are too many of them.
-    pub(super) fn flush_if_full(&self) -> io::Result<()> {
+    pub(crate) fn flush_if_full(&self) -> io::Result<()> {
         let row_bytes = lock(&self.0.queue).row_bytes;
         if self.queued_count() >= QUEUED_MAX || row_bytes >= QUEUED_ROW_BYTES_MAX {
             self.write_durably()
@@ -448,7 +448,7 @@ impl RetiredJobs {
     }
 
     /// Makes the projection durable up to `head` at least.
-    pub(super) fn sync(&self, head: Head) -> io::Result<()> {
+    pub(crate) fn sync(&self, head: Head) -> io::Result<()> {
         if self.event_count() < head.events {
             return Err(io::Error::other(format!("{FILE} is behind the log and has not been rebuilt yet")));
         }
@@ -491,7 +491,7 @@ impl RetiredJobs {
     }
 
     /// Writes what is queued, and unlocks the file.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         if self.0.path.is_some()
             && self.queued_count() > 0
             && let Err(error) = self.write_durably()
