@@ -1,7 +1,8 @@
 //! Progress within running shards, and the resources that they reserve.
 
 use crate::quic::enrolled;
-use forge_agent::host::{Host, Stop};
+use forge_agent::attempt::AgentHost;
+use forge_agent::host::Stop;
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry};
 use forge_event::LeaseId;
 use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, null_job, until, until_true};
@@ -112,7 +113,7 @@ impl Executor for Concurrency {
         1
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         self.peak.fetch_max(self.now.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
         let result = forge_agent::executors::null::run(payload, host);
         self.now.fetch_sub(1, Ordering::SeqCst);

@@ -1,6 +1,7 @@
 //! Agent enrolment, key pinning, and lease handling when nodes or connections fail.
 
-use forge_agent::host::{Host, Stop};
+use forge_agent::attempt::AgentHost;
+use forge_agent::host::Stop;
 use forge_agent::{AgentConfig, AgentHandle, Executor, Identity, Registry, ReplaceKeyError, Stopped, Stored};
 use forge_event::ResultOutcome;
 use forge_projections::replay::{Options, verify};
@@ -148,7 +149,7 @@ impl Executor for CountingExecutor {
         1
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         self.0.fetch_add(1, Ordering::Relaxed);
         forge_agent::executors::null::run(payload, host)
     }

@@ -3,7 +3,8 @@
 use super::jobs::{Case, cases};
 use super::{PAUSED_MAX, run};
 use forge_adapters::cat_model::formats::{Payload, decode, encode};
-use forge_agent::host::{Host, Stop};
+use forge_agent::attempt::AgentHost;
+use forge_agent::host::Stop;
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
 use forge_projections::adapter::Adapters;
 use forge_projections::replay::{Options, verify};
@@ -22,7 +23,7 @@ impl Executor for WrongSeedExecutor {
         forge_adapters::Registry.newest(self.kind()).expect("a built-in kind").version()
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let mut payload: Payload = decode(payload).ok_or(Stop::BadPayload)?;
         if let Payload::Events { hazard, .. } = &mut payload {
             hazard.seed = !hazard.seed;

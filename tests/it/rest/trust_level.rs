@@ -1,6 +1,7 @@
 //! Agent trust levels and verification settings: operator actions, and what each role can see.
 
-use forge_agent::host::{Host, Stop};
+use forge_agent::attempt::AgentHost;
+use forge_agent::host::Stop;
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
 use forge_tests::{Job, LocalCluster, ManualAgent, PROJECT, call_option_job, null_job, until};
 use reqwest::Method;
@@ -176,7 +177,7 @@ impl Executor for SlowExecutor {
         1
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let standard = Registry::standard();
         let runs = (0..30).map(|_| standard.find("null", 1).expect("a built-in kind").run(payload, host));
         runs.last().expect("at least one run")

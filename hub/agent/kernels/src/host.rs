@@ -2,7 +2,6 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::any::Any;
 use forge_contract::adapter::{Blobs, Fault, NoBlobs};
 use forge_event::{Digest, FailureCode, Resources};
 
@@ -47,11 +46,6 @@ pub trait Host {
     /// Returns the resources that are reserved for the shard.
     fn resources(&self) -> Resources {
         Resources::one_cpu(0)
-    }
-
-    /// Returns services that this `no_std` interface cannot name, such as an agent's files.
-    fn extension(&self) -> Option<&dyn Any> {
-        None
     }
 
     /// Fills `buffer` from a blob, starting at offset `first`.

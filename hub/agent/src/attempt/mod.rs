@@ -2,7 +2,7 @@
 //!
 //! Such an executor
 //!
-//! 1. finds its [`Attempt`] with [`Attempt::of`],
+//! 1. finds its [`Attempt`] with [`AgentHost::attempt`],
 //! 2. calls [`Attempt::capture`] and [`Attempt::commit_to_start`] before it starts the program, and appends what that
 //!    prints to the [`Logs`],
 //! 3. calls [`Attempt::attach`] with the output files, or [`Attempt::attach_value`] with a large value, and
@@ -24,7 +24,7 @@ use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;
 use build::BuildWait;
 use forge_event::{AttemptStatus, Digest, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::{Bare, Host, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
 use forge_tasks::command::{CallSums, Outcome, TreeEntry};
 use gauge::Gauge;
@@ -404,11 +404,6 @@ impl Attempt {
         self.placement
     }
 
-    /// Returns the attempt of a shard that runs on an agent.
-    pub fn of(host: &dyn Host) -> Option<&Attempt> {
-        host.extension()?.downcast_ref()
-    }
-
     /// Returns the lease under which the attempt runs.
     pub fn lease(&self) -> LeaseId {
         self.lease
@@ -451,10 +446,22 @@ impl Attempt {
     }
 }
 
+/// What an executor sees of its agent: the services that every kernel gets, and the [`Attempt`] that it is running.
+pub trait AgentHost: Host {
+    /// Returns the shard's attempt, or `None` if the shard is computed outside an agent, as in a test.
+    fn attempt(&self) -> Option<&Attempt>;
+}
+
+impl AgentHost for Bare {
+    fn attempt(&self) -> Option<&Attempt> {
+        None
+    }
+}
+
 impl ShardBlobs {
     /// Returns the blobs of a shard that runs on an agent.
-    pub(crate) fn of(host: &dyn Host) -> Option<&ShardBlobs> {
-        Attempt::of(host)?.blobs()
+    pub(crate) fn of(host: &dyn AgentHost) -> Option<&ShardBlobs> {
+        host.attempt()?.blobs()
     }
 }
 

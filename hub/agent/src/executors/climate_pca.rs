@@ -1,8 +1,10 @@
 //! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF files for it in the sandbox.
 
+use crate::attempt::AgentHost;
+use crate::blobs::ShardBlobs;
 use crate::machine::disk;
 use crate::runner::netcdf::{Answer, INPUT, SLAB, SOURCE, unreadable};
-use crate::runner::{self, Action, LOG, Limits, STDOUT, Scratch};
+use crate::runner::{self, Action, LOG, Limits, STDOUT, SandboxPolicy, Scratch};
 use forge_adapters::climate_pca::FILE_FAULTS;
 use forge_adapters::climate_pca::source::Source;
 use forge_adapters::climate_pca::spec::Selection;
@@ -22,7 +24,9 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 ///
 /// # Errors
 /// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
-pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
+    let blobs = ShardBlobs::of(host).cloned();
+    let policy = super::policy_of(host);
     // The last input stays in its scratch directory, because its slabs are read one after another.
     let mut open: Option<(Digest, Scratch)> = None;
     let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
@@ -30,12 +34,12 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let (_, scratch) = match &mut open {
             Some(open) => open,
             closed => {
-                let scratch = Scratch::for_shard(host)?;
+                let scratch = Scratch::with_blobs(blobs.as_ref(), host.resources())?;
                 scratch.add_blob(INPUT, &input.blob, host)?;
                 closed.insert((input.blob, scratch))
             }
         };
-        read_slab(scratch, Action::Netcdf { variable: selection.var.clone(), first }, input.bytes, host)
+        read_slab(scratch, Action::Netcdf { variable: selection.var.clone(), first }, input.bytes, &policy, host)
     };
     forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
 }
@@ -46,10 +50,11 @@ fn read_slab(
     scratch: &Scratch,
     action: Action,
     file_bytes: u64,
+    policy: &SandboxPolicy,
     host: &mut dyn Host,
 ) -> Result<(Source, Vec<u8>), Stop> {
     let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
-    let sandbox = runner::sandbox(scratch.base(), &super::policy_of(host))?;
+    let sandbox = runner::sandbox(scratch.base(), policy)?;
     sandbox.run(action, scratch, limits, &mut || host.progress(0, 1))?;
     check_answer(scratch)?;
     let source = decode::<Source>(&scratch.read(SOURCE)?);

@@ -2,14 +2,14 @@
 
 use super::command::{Commands, attempt_of};
 use super::registry::{BuiltIn, Executor, Registry};
-use crate::attempt::Stream;
+use crate::attempt::{AgentHost, Stream};
 use forge_adapters::monte_carlo::payload::Payload;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_kernels::monte_carlo;
 use forge_tasks::command::TaskResult;
 
 /// Simulates with the wrong seed. The result passes every structural check, but is wrong.
-fn simulate_with_other_seed(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+fn simulate_with_other_seed(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     monte_carlo::run(&Payload { seed: !payload.seed, ..payload }.encode(), host)
 }
@@ -26,7 +26,7 @@ impl Executor for FalsifiedCommands {
         self.0.version()
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let result = TaskResult::decode(&self.0.run(payload, host)?).expect("the agent's own result is well-formed");
         if let Some(logs) = attempt_of(host)?.logs() {
             logs.of(Stream::Stdout).append(b"42\n")?;

@@ -19,27 +19,27 @@ pub use registry::{Executor, Registry};
 pub use secrets::{Secrets, split_project};
 pub use volumes::Volumes;
 
-use crate::attempt::Attempt;
+use crate::attempt::{AgentHost, Attempt};
 use crate::machine::disk;
 use crate::runner::{self, Sandbox, SandboxPolicy};
 use environments::Environments;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::TASK_KINDS;
 use python::interpreters::Pythons;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Computes one shard: payload in, result out.
-pub type Kernel = fn(&[u8], &mut dyn Host) -> Result<Vec<u8>, Stop>;
+pub type Kernel = fn(&[u8], &mut dyn AgentHost) -> Result<Vec<u8>, Stop>;
 
 /// The built-in kernels by kind. Each has the version of its adapter in this build.
 pub const BUILT_IN: [(&str, Kernel); 6] = [
     ("null", null::run),
-    ("monte_carlo", forge_kernels::monte_carlo::run),
-    ("blas", forge_kernels::blas::run),
+    ("monte_carlo", |payload, host| forge_kernels::monte_carlo::run(payload, host)),
+    ("blas", |payload, host| forge_kernels::blas::run(payload, host)),
     ("ffmpeg", ffmpeg::run),
     ("climate_pca", climate_pca::run),
-    ("cat_model", forge_kernels::cat_model::run),
+    ("cat_model", |payload, host| forge_kernels::cat_model::run(payload, host)),
 ];
 
 /// Returns the names of the built-in kinds.
@@ -83,8 +83,8 @@ pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandb
 }
 
 /// Returns the policy of the agent that runs a shard, or the default one if `host` is not an agent.
-fn policy_of(host: &dyn Host) -> Arc<SandboxPolicy> {
-    Attempt::of(host).map(Attempt::policy).unwrap_or_default()
+fn policy_of(host: &dyn AgentHost) -> Arc<SandboxPolicy> {
+    host.attempt().map(Attempt::policy).unwrap_or_default()
 }
 
 /// Readies the data directory of an agent that is starting: removes leftover scratch files and, once per process, finds
@@ -112,11 +112,18 @@ mod tests {
     use forge_adapters::Registry;
     use forge_contract::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
     use forge_kernels::host::Bare;
+    use forge_kernels::host::Host;
 
     /// Records progress reports and cancels after `stop_at` of them.
     struct Recorder {
         seen: Vec<(u64, u64)>,
         stop_at: usize,
+    }
+
+    impl AgentHost for Recorder {
+        fn attempt(&self) -> Option<&Attempt> {
+            None
+        }
     }
 
     impl Host for Recorder {

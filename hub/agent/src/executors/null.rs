@@ -1,7 +1,8 @@
 //! The `null` executor: sleeps, then returns zeros.
 
+use crate::attempt::AgentHost;
 use forge_adapters::null::Payload;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use std::time::{Duration, Instant};
 
 /// Maximum sleep between progress reports.
@@ -11,7 +12,7 @@ const SLICE: Duration = Duration::from_millis(2);
 ///
 /// # Errors
 /// [`Stop::BadPayload`] or [`Stop::Cancelled`].
-pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     if payload.sleep_us > 0 {
         sleep(Duration::from_micros(payload.sleep_us.into()), host)?;
@@ -20,7 +21,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 }
 
 /// Sleeps in short steps, and reports progress after each.
-fn sleep(duration: Duration, host: &mut dyn Host) -> Result<(), Stop> {
+fn sleep(duration: Duration, host: &mut dyn AgentHost) -> Result<(), Stop> {
     let start = Instant::now();
     while let Some(left) = duration.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
         std::thread::sleep(left.min(SLICE));

@@ -1,9 +1,9 @@
 //! The interface between the agent and the code that runs each kind of shard.
 
 use super::{BUILT_IN, Kernel};
-use crate::attempt::Placement;
+use crate::attempt::{AgentHost, Placement};
 use forge_event::Features;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +18,8 @@ static TASK_FEATURES: LazyLock<Features> = LazyLock::new(forge_tasks::features::
 /// # Examples
 ///
 /// ```
-/// use forge_agent::host::{Host, Stop};
+/// use forge_agent::attempt::AgentHost;
+/// use forge_agent::host::Stop;
 /// use forge_agent::{Executor, Registry};
 ///
 /// struct Echo;
@@ -32,7 +33,7 @@ static TASK_FEATURES: LazyLock<Features> = LazyLock::new(forge_tasks::features::
 ///         1
 ///     }
 ///
-///     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+///     fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
 ///         host.progress(1, 1)?;
 ///         Ok(payload.to_vec())
 ///     }
@@ -72,7 +73,7 @@ pub trait Executor: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`Stop`], after which the hub reassigns the shard.
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop>;
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop>;
 }
 
 /// The executors available to an agent.
@@ -173,7 +174,7 @@ impl Executor for BuiltIn {
         payload.is_some_and(|payload| payload.sleep_us == 0 && payload.result_bytes <= 4096)
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         (self.kernel)(payload, host)
     }
 }
@@ -193,7 +194,7 @@ mod tests {
             1
         }
 
-        fn run(&self, payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        fn run(&self, payload: &[u8], _: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
             Ok(payload.to_vec())
         }
     }

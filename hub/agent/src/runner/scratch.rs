@@ -4,10 +4,11 @@
 
 use super::message::WORK;
 use super::tree;
+use crate::attempt::AgentHost;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::{self, split};
 use forge_contract::adapter::Fault;
-use forge_event::{Digest, FailureCode};
+use forge_event::{Digest, FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{Mode, OFlags};
 use std::cell::RefCell;
@@ -41,6 +42,8 @@ pub struct Scratch {
     base: PathBuf,
     blob_inodes: RefCell<Vec<u64>>,
     read_bytes_max: u64,
+    /// The shard's blobs in the agent's cache, if it runs on an agent.
+    blobs: Option<ShardBlobs>,
 }
 
 impl Scratch {
@@ -53,7 +56,7 @@ impl Scratch {
         let mut builder = tempfile::Builder::new();
         let base = builder.prefix("task-").permissions(Permissions::from_mode(0o700)).tempdir_in(folder);
         let base = base.map_err(unwritable)?.keep();
-        let scratch = Scratch { base, blob_inodes: RefCell::default(), read_bytes_max: READ_BYTES_MAX };
+        let scratch = Scratch { base, blob_inodes: RefCell::default(), blobs: None, read_bytes_max: READ_BYTES_MAX };
         fs::create_dir(scratch.path("")).map_err(unwritable)?;
         Ok(scratch)
     }
@@ -63,11 +66,16 @@ impl Scratch {
     ///
     /// # Errors
     /// See [`Scratch::new`].
-    pub fn for_shard(host: &dyn Host) -> Result<Scratch, Stop> {
-        let folder =
-            ShardBlobs::of(host).map_or_else(crate::machine::temp_dir, |blobs| blobs.scratch_folder().to_owned());
+    pub fn for_shard(host: &dyn AgentHost) -> Result<Scratch, Stop> {
+        Scratch::with_blobs(ShardBlobs::of(host), host.resources())
+    }
+
+    /// Like [`Scratch::for_shard`], given the blobs and the resources of the shard.
+    pub(crate) fn with_blobs(blobs: Option<&ShardBlobs>, resources: Resources) -> Result<Scratch, Stop> {
+        let folder = blobs.map_or_else(crate::machine::temp_dir, |blobs| blobs.scratch_folder().to_owned());
         let mut scratch = Scratch::new(&folder)?;
-        let reserved = host.resources().memory_bytes;
+        scratch.blobs = blobs.cloned();
+        let reserved = resources.memory_bytes;
         if reserved > 0 {
             scratch.read_bytes_max = READ_BYTES_MAX.min(reserved / PARSED_FACTOR);
         }
@@ -110,7 +118,7 @@ impl Scratch {
     ) -> Result<(), Stop> {
         self.remove(name);
         let path = self.path(name);
-        let is_linked = match ShardBlobs::of(host) {
+        let is_linked = match &self.blobs {
             Some(blobs) => blobs.link(digest, ranges, &path)?,
             None => false,
         };

@@ -6,9 +6,10 @@
 use super::input_space::{Claim, InputSpace};
 use super::scratch::{remove_tree, unwritable};
 use super::{SharedInputs, parents, staging};
+use crate::attempt::AgentHost;
 use crate::blobs::ShardBlobs;
 use forge_event::Digest;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_spec::encoding::encode;
 use forge_tasks::command::{EntryKind, InputFile};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +60,7 @@ impl SharedCopies {
         folder: &Path,
         has_write_bit: bool,
         space: &InputSpace,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<SharedCopies, Stop> {
         let mut groups = BTreeMap::<&str, Vec<&InputFile>>::new();
         let leads_to_tasks = |folder: &&str| parents(inputs.prefix).any(|parent| parent == *folder);
@@ -152,7 +153,7 @@ impl SharedCopy {
     }
 
     /// Writes the copy, or waits for the task that is doing so. If that one fails, this one takes over.
-    fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn Host) -> Result<(), Stop> {
+    fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn AgentHost) -> Result<(), Stop> {
         let _writer = loop {
             match self.writer.try_lock() {
                 Err(TryLockError::WouldBlock) => host.progress(0, 1)?,
@@ -168,7 +169,7 @@ impl SharedCopy {
         Ok(())
     }
 
-    fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn Host) -> Result<(), Stop> {
+    fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn AgentHost) -> Result<(), Stop> {
         // All folders come first, so that no path can lead through one of the job's links.
         let empty_folders = files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(|file| file.path());
         let folders = files.iter().flat_map(|file| parents(file.path())).chain(empty_folders);

@@ -1,10 +1,11 @@
 //! Creates the file of an input, with its contents, its executable bit and its modification time.
 
 use super::scratch::unwritable;
+use crate::attempt::AgentHost;
 use crate::blobs::ShardBlobs;
 use crate::machine::disk::split;
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::{EntryKind, TreeEntry};
 use rustix::process::{Resource, getrlimit};
 use std::fs::{self, File, Permissions};
@@ -24,7 +25,7 @@ fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
 }
 
 /// Downloads the contents of these entries together, so that creating their files does not wait for each in turn.
-pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Host) -> Result<(), Stop> {
+pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn AgentHost) -> Result<(), Stop> {
     if let Some(blobs) = ShardBlobs::of(host) {
         blobs.fetch_files(entries.into_iter().filter_map(TreeEntry::stored).copied())?;
     }
@@ -67,7 +68,7 @@ pub fn is_placeholder(file: &fs::Metadata) -> bool {
 ///
 /// # Errors
 /// If the blob cannot be read, the file cannot be written, or the digest does not match.
-pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<File, Stop> {
+pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn AgentHost) -> Result<File, Stop> {
     if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
         return Ok(file);
     }
@@ -83,7 +84,12 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
 }
 
 /// Copies a file to `path`. Removes the copy and returns `None` if it does not match its digest.
-fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {
+fn try_copy(
+    entry: &TreeEntry,
+    path: &Path,
+    has_write_bit: bool,
+    host: &mut dyn AgentHost,
+) -> Result<Option<File>, Stop> {
     let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
     let mut file = File::create_new(path).map_err(unwritable)?;
     let mut hasher = blake3::Hasher::new();

@@ -1,7 +1,7 @@
 //! What a running shard sees of its agent: blobs, cancellation, progress and checkpoints.
 
 use super::report::Report;
-use crate::attempt::{Attempt, Placement, Shutdown};
+use crate::attempt::{AgentHost, Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;
 use forge_contract::adapter::{Blobs, NoBlobs};
@@ -9,7 +9,6 @@ use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::TaskTerms;
-use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
@@ -59,10 +58,6 @@ impl ShardHost {
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 
-    pub(crate) fn attempt(&self) -> Option<&Attempt> {
-        self.attempt.as_deref()
-    }
-
     pub(crate) fn cancel(&self) {
         self.cancelled.store(true, Ordering::Relaxed);
     }
@@ -89,6 +84,12 @@ impl ShardHost {
     }
 }
 
+impl AgentHost for ShardHost {
+    fn attempt(&self) -> Option<&Attempt> {
+        self.attempt.as_deref()
+    }
+}
+
 impl Host for ShardHost {
     fn progress(&mut self, done: u64, total: u64) -> Result<(), Stop> {
         let permille = (done.min(total) as f64 * 1000.0 / total.max(1) as f64) as u16;
@@ -103,10 +104,6 @@ impl Host for ShardHost {
             Some(blobs) => blobs,
             None => &NoBlobs,
         }
-    }
-
-    fn extension(&self) -> Option<&dyn Any> {
-        self.attempt().map(|attempt| attempt as &dyn Any)
     }
 
     fn resources(&self) -> Resources {

@@ -11,7 +11,7 @@ mod shortages;
 #[cfg(test)]
 mod tests;
 
-use crate::attempt::{Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
+use crate::attempt::{AgentHost, Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;

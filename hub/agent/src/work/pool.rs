@@ -4,7 +4,7 @@ use super::host::ShardHost;
 use super::products::Finished;
 use super::report::{Computed, Report};
 use super::shortages::{self, Tasks};
-use crate::attempt::Attempt;
+use crate::attempt::{AgentHost, Attempt};
 use crate::executors::{Executor, Registry};
 use forge_event::{FailureCode, LeaseId};
 use forge_kernels::host::Stop;

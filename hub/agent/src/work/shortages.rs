@@ -1,7 +1,7 @@
 //! Tells a shard's own failure from a shortage on its machine, for every kind and every phase.
 
 use super::host::ShardHost;
-use crate::attempt::{Attempt, Stream};
+use crate::attempt::{AgentHost, Attempt, Stream};
 use crate::machine::shortage;
 use forge_event::{AttemptNumber, FailureCode};
 use forge_kernels::host::Stop;

@@ -2,13 +2,13 @@
 
 use super::pool::Pool;
 use super::{Work, linger};
-use crate::attempt::Attempt;
+use crate::attempt::AgentHost;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::{Executor, Registry};
 use crate::session::ShardEvent;
 use forge_event::{FailureCode, JobId, LeaseId, ProjectId, Resources};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_protocol::{Assign, AttemptOutcome, TaskTerms};
 use futures::FutureExt;
 use std::path::Path;
@@ -40,8 +40,8 @@ impl Executor for Stepped {
         1
     }
 
-    fn run(&self, _: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-        let attempt = Attempt::of(host).expect("the task runs on an agent");
+    fn run(&self, _: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
+        let attempt = host.attempt().expect("the task runs on an agent");
         self.meet(|| ());
         if attempt.commit_to_start().is_ok() {
             self.started.lock().expect("no thread has panicked").push(attempt.lease());
@@ -116,7 +116,7 @@ impl Executor for Immediate {
         1
     }
 
-    fn run(&self, _: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, _: &[u8], _: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         Ok(Vec::new())
     }
 }

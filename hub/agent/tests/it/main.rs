@@ -3,3 +3,4 @@
 mod ffmpeg;
 mod sandbox;
 mod sessions;
+mod standalone;

@@ -1,9 +1,10 @@
 //! Tasks that run in their submitter's folder: the proof that this machine shares it, and their environment.
 
+use crate::attempt::AgentHost;
 use crate::machine::mounts;
 use base64::Engine;
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::in_place::{ENVIRONMENT, InPlace, Marker};
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ const OF_MACHINE: [&str; 7] =
 ///
 /// # Errors
 /// `folder_not_shared`, or if `host` cancels.
-pub fn check_folder(in_place: &InPlace, host: &mut dyn Host) -> Result<(), Stop> {
+pub fn check_folder(in_place: &InPlace, host: &mut dyn AgentHost) -> Result<(), Stop> {
     let marker = Marker::parse(&in_place.marker).ok_or(Stop::BadPayload)?;
     let folder = Path::new(&in_place.folder);
     let mut why = String::new();

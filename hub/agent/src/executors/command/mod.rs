@@ -15,14 +15,14 @@ pub(super) use sandboxes::Sandboxes;
 use super::idle::Idle;
 use super::{Executor, TaskConfig};
 use crate::attempt::mask::Mask;
-use crate::attempt::{Attempt, Log, Logs, Stream};
+use crate::attempt::{AgentHost, Attempt, Log, Logs, Stream};
 use crate::blobs::ShardBlobs;
 use crate::machine;
 use crate::runner::workdir::Workdir;
 use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{FailureCode, JobId};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
 use forge_tasks::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
@@ -125,7 +125,7 @@ impl Commands {
         key: &Key,
         program: &Program,
         provided: &Provided,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Workspace, Stop> {
         if let Some((_, mut workspace, ..)) =
             self.idle.take(|(idle_key, .., idle_provided)| idle_key == key && provided.is_same_as(idle_provided))
@@ -226,7 +226,7 @@ impl Executor for Commands {
     }
 
     /// Runs one task: prepares its workspace, runs its program, collects its outputs, and returns its encoded result.
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let lease = attempt_of(host)?.lease();
         let reserved = host.resources();
@@ -314,7 +314,7 @@ impl Executor for Commands {
 }
 
 /// Adds a task's own inputs to a workspace, and creates the folders for its outputs and its checkpoint.
-fn stage_task(invocation: &Invocation, workspace: &mut Workspace, host: &mut dyn Host) -> Result<(), Stop> {
+fn stage_task(invocation: &Invocation, workspace: &mut Workspace, host: &mut dyn AgentHost) -> Result<(), Stop> {
     runner::staging::fetch(invocation.inputs.iter().map(|file| &file.entry), host)?;
     for input in &invocation.inputs {
         workspace.add_input(input, host)?;
@@ -339,9 +339,8 @@ pub(super) fn outcome_of(end: End) -> Result<Outcome, Errno> {
     }
 }
 
-pub(super) fn attempt_of(host: &dyn Host) -> Result<&Attempt, Stop> {
-    Attempt::of(host)
-        .ok_or_else(|| Stop::failed(FailureCode::NoAttempt, "a task needs a host that provides an `Attempt`"))
+pub(super) fn attempt_of(host: &dyn AgentHost) -> Result<&Attempt, Stop> {
+    host.attempt().ok_or_else(|| Stop::failed(FailureCode::NoAttempt, "a task needs a host that provides an `Attempt`"))
 }
 
 /// Passes a running task's output to its logs, and stops it when its shard is cancelled.
@@ -349,7 +348,7 @@ pub(super) struct Capture<'a> {
     pub logs: &'a Logs,
     /// The filters that mask secrets in stdout and stderr.
     pub masks: [Mask; 2],
-    pub host: &'a mut dyn Host,
+    pub host: &'a mut dyn AgentHost,
     pub grace_period: Duration,
     pub can_checkpoint: bool,
 }
@@ -380,15 +379,15 @@ impl Observer for Capture<'_> {
     }
 
     fn stop_within(&self) -> Option<Duration> {
-        Attempt::of(self.host)?.stop_within(self.grace_period, self.can_checkpoint)
+        self.host.attempt()?.stop_within(self.grace_period, self.can_checkpoint)
     }
 
     fn extra_time(&self) -> Duration {
-        Attempt::of(self.host).map_or(Duration::ZERO, Attempt::extra_time)
+        self.host.attempt().map_or(Duration::ZERO, Attempt::extra_time)
     }
 
     fn used(&mut self, usage: runner::Usage) {
-        if let Some(attempt) = Attempt::of(self.host) {
+        if let Some(attempt) = self.host.attempt() {
             attempt.add_usage(usage.cpu_time, usage.peak_memory_bytes);
         }
     }

@@ -2,7 +2,7 @@
 
 use super::environment::Environment;
 use super::in_place;
-use crate::attempt::{Attempt, Identity};
+use crate::attempt::{AgentHost, Attempt, Identity};
 use crate::executors::environments::{Environments, Installed};
 use crate::executors::gpus::{self, Assigned, Inventory};
 use crate::executors::python::interpreters::{Interpreter, Interpreters};
@@ -11,7 +11,7 @@ use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
 use crate::runner::{Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
 use forge_event::{FailureCode, Resources, UserId};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::{Outcome, Spec, TaskOptions};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -146,7 +146,7 @@ impl Sandboxes {
     ///
     /// # Errors
     /// `volume_not_provided` or `folder_not_shared`.
-    pub fn volumes_of(&self, options: &TaskOptions, host: &mut dyn Host) -> Result<Vec<Volume>, Stop> {
+    pub fn volumes_of(&self, options: &TaskOptions, host: &mut dyn AgentHost) -> Result<Vec<Volume>, Stop> {
         let attempt = super::attempt_of(host)?;
         let Some(place) = &options.in_place else { return self.volumes.select(&options.volumes, attempt) };
         let mut volumes = Vec::new();
@@ -168,7 +168,7 @@ impl Sandboxes {
         &self,
         options: &TaskOptions,
         variables: &BTreeMap<String, String>,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Provided, Stop> {
         let project = super::attempt_of(host)?.placement().project;
         let volumes = self.volumes_of(options, host)?;
@@ -202,7 +202,7 @@ impl Sandboxes {
     ///
     /// # Errors
     /// See [`Sandboxes::provide`] and [`Interpreters::get`].
-    pub fn provide_for_command(&self, spec: &Spec, host: &mut dyn Host) -> Result<Provided, Stop> {
+    pub fn provide_for_command(&self, spec: &Spec, host: &mut dyn AgentHost) -> Result<Provided, Stop> {
         let mut provided = self.provide(&spec.options, &spec.env, host)?;
         if let Some(packages) = spec.packages.as_deref() {
             let project = super::attempt_of(host)?.placement().project;
@@ -278,7 +278,7 @@ impl Sandboxes {
         limits: Limits,
         access: Access,
         inputs: SharedInputs<'_>,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Workspace, Stop> {
         Workspace::new(&self.sandbox.at(isolation), &self.scratch, &self.input_space, limits, access, inputs, host)
     }

@@ -3,6 +3,7 @@
 use super::Key;
 use super::installed::Installed;
 use super::manifest::{self, Depth, walk};
+use crate::attempt::AgentHost;
 use crate::executors::TaskConfig;
 use crate::machine::disk;
 use crate::runner::{
@@ -10,7 +11,7 @@ use crate::runner::{
     Workspace, staging, tree,
 };
 use forge_event::{Digest, FailureCode, ProjectId, Resources, build_memory_bytes};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::{InputFile, TreeEntry};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
@@ -121,7 +122,7 @@ impl Builder {
         &self,
         access: Access,
         archives: impl IntoIterator<Item = (String, Digest)>,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Build<'_>, Stop> {
         let limits = limits(host.resources(), self.bytes_max);
         let archives = Vec::from_iter(archives);
@@ -208,14 +209,14 @@ impl Build<'_> {
     }
 
     /// Returns how an action has ended, and the end of its output.
-    pub fn run(&mut self, action: Action, host: &mut dyn Host) -> Result<(End, String), Stop> {
+    pub fn run(&mut self, action: Action, host: &mut dyn AgentHost) -> Result<(End, String), Stop> {
         let mut output = Output { host, tail: Vec::new() };
         let end = self.workspace.run(action, &mut output)?.end;
         Ok((end, String::from_utf8_lossy(&output.tail).trim().into()))
     }
 
     /// Runs an action that has to succeed.
-    pub fn step(&mut self, name: &str, action: Action, host: &mut dyn Host) -> Result<(), Stop> {
+    pub fn step(&mut self, name: &str, action: Action, host: &mut dyn AgentHost) -> Result<(), Stop> {
         let (end, output) = self.run(action, host)?;
         let memory_mib = self.limits.memory_bytes.unwrap_or(0) >> 20;
         Err(failed(&match end {
@@ -248,7 +249,7 @@ impl Build<'_> {
 }
 
 struct Output<'a> {
-    host: &'a mut dyn Host,
+    host: &'a mut dyn AgentHost,
     tail: Vec<u8>,
 }
 

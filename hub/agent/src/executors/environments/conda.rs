@@ -5,9 +5,10 @@
 
 use super::build::{Builder, CPUS, failed, unwritable};
 use super::installed::Installed;
+use crate::attempt::AgentHost;
 use crate::runner::{Access, Mount, readable, tree};
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::check_path;
 use forge_tasks::command::software::{CONFIG_BYTES_MAX, CondaList, Software};
 use std::collections::BTreeSet;
@@ -20,7 +21,12 @@ const VARIABLES_BYTES_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// If the agent has no micromamba, or a package cannot be downloaded or installed.
-pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mut dyn Host) -> Result<Installed, Stop> {
+pub fn install(
+    builder: &Builder,
+    conda: &Software,
+    has_network: bool,
+    host: &mut dyn AgentHost,
+) -> Result<Installed, Stop> {
     tracing::info!(packages = conda.name, "building a conda environment");
     let micromamba = super::micromamba()
         .ok_or_else(|| Stop::failed(FailureCode::MicromambaNotFound, "this agent does not have micromamba"))?;

@@ -2,8 +2,9 @@
 
 use super::build::{Builder, failed, unwritable};
 use super::installed::Installed;
+use crate::attempt::AgentHost;
 use crate::runner::{Access, Action, layers};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::software::{CONFIG_BYTES_MAX, Software};
 use serde::Deserialize;
 
@@ -30,7 +31,7 @@ struct Execution {
 ///
 /// # Errors
 /// If the image is invalid, or cannot be downloaded or written.
-pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Result<Installed, Stop> {
+pub fn install(builder: &Builder, image: &Software, host: &mut dyn AgentHost) -> Result<Installed, Stop> {
     tracing::info!(image = image.name, "unpacking an image");
     let configuration: Configuration = serde_json::from_slice(&host.blobs().whole(&image.config, CONFIG_BYTES_MAX)?)
         .map_err(|error| failed(&format!("invalid image configuration: {error}")))?;

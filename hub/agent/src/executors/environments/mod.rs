@@ -15,11 +15,11 @@ pub(super) use build::{Build, Builder, CPUS, DOWNLOADS, failed, tree_bytes, unwr
 pub(super) use installed::Installed;
 
 use super::TaskConfig;
-use crate::attempt::Attempt;
+use crate::attempt::AgentHost;
 use crate::machine::{Finding, shortage};
 use crate::runner::{Isolation, Sandbox};
 use forge_event::{Digest, EventIndex, FailureCode, KeyId, ProjectId};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::TaskOptions;
 use forge_tasks::command::software::{ARCHITECTURE, Format};
 use serde::{Deserialize, Serialize};
@@ -268,7 +268,7 @@ impl Environments {
         &self,
         project: ProjectId,
         options: &TaskOptions,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Option<Arc<Installed>>, Stop> {
         let Some((format, software)) = options.software() else { return Ok(None) };
         let blobs = software.blobs().collect();
@@ -298,11 +298,11 @@ impl Environments {
     pub(super) fn get(
         &self,
         key: Key,
-        host: &mut dyn Host,
-        build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
+        host: &mut dyn AgentHost,
+        build: impl FnOnce(&Builder, &mut dyn AgentHost) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
         let installed = self.find_or_build(key, host, build)?;
-        if let Some(attempt) = Attempt::of(host) {
+        if let Some(attempt) = host.attempt() {
             attempt.build.end()?;
         }
         Ok(installed)
@@ -312,8 +312,8 @@ impl Environments {
     fn find_or_build(
         &self,
         key: Key,
-        host: &mut dyn Host,
-        build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
+        host: &mut dyn AgentHost,
+        build: impl FnOnce(&Builder, &mut dyn AgentHost) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
         let (project, _) = key;
         let memory_bytes = host.resources().memory_bytes;
@@ -327,7 +327,7 @@ impl Environments {
                 Some(Ok(installed)) if !installed.is_intact() => self.discard_damaged(project, &installed),
                 Some(outcome) => return outcome,
                 None => {
-                    if let Some(attempt) = Attempt::of(host) {
+                    if let Some(attempt) = host.attempt() {
                         attempt.build.begin();
                     }
                 }

@@ -9,6 +9,7 @@ use super::rate::Rate;
 use super::timestamps::{MICROSECONDS, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
 use super::video::Properties;
+use crate::attempt::AgentHost;
 use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::VideoCodec;
 use forge_adapters::ffmpeg::outline::{Outline, Role};
@@ -16,7 +17,7 @@ use forge_adapters::ffmpeg::rate_control::{TRIAL_CRF_PERCENTS, TrialSizes, bytes
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
 use forge_adapters::ffmpeg::stages::{EncodedSegment, INDEX_BYTES_MAX, ProbeResult, Segment, SegmentFile};
 use forge_event::{Digest, FailureCode};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_spec::encoding;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -48,7 +49,7 @@ pub fn run(
     probed: &ProbeResult,
     segments: &[Segment],
     bitrate_max: Option<u32>,
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Vec<u8>, Stop> {
     let rate = Rate::of(&spec.video, outline);
     each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
@@ -69,7 +70,7 @@ pub fn analyse(
     outline: &Outline,
     probed: &ProbeResult,
     segments: &[Segment],
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Vec<u8>, Stop> {
     each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
         let mut sizes = TrialSizes::default();
@@ -95,8 +96,8 @@ fn each_segment<T: Serialize>(
     outline: &Outline,
     probed: &ProbeResult,
     segments: &[Segment],
-    host: &mut dyn Host,
-    process: impl Fn(&Encoder<'_>, &Work<'_>, &mut dyn Host) -> Result<T, Stop>,
+    host: &mut dyn AgentHost,
+    process: impl Fn(&Encoder<'_>, &Work<'_>, &mut dyn AgentHost) -> Result<T, Stop>,
 ) -> Result<Vec<u8>, Stop> {
     let source: Option<SourceVideo> = encoding::decode(&host.blobs().whole(&probed.index, INDEX_BYTES_MAX)?);
     let source = source.filter(|source| source.index.is_valid()).ok_or(Stop::BadPayload)?;
@@ -165,7 +166,7 @@ impl<'a> Encoder<'a> {
         work: &Work<'_>,
         rate: Rate<'_>,
         bitrate: u32,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Attempt, Stop> {
         let codec = self.spec.video.codec;
         let mut rate = rate.aiming_at(bitrate.into());
@@ -215,7 +216,7 @@ impl<'a> Encoder<'a> {
     ///
     /// The first attempt downloads and decodes as little as possible. If frames are missing, the second has the whole
     /// source and starts earlier, so whatever it lacks is missing from the source.
-    fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn Host) -> Result<Attempt, Stop> {
+    fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn AgentHost) -> Result<Attempt, Stop> {
         let Work { frames, input, scratch, .. } = work;
         let index = &self.source.index;
         let from_time = index.decode_from(&self.times, self.first_filtered(frames));
@@ -249,7 +250,7 @@ impl<'a> Encoder<'a> {
         &self,
         Work { frames, scratch, .. }: &Work<'_>,
         attempt: Attempt,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<EncodedSegment, Stop> {
         let Attempt { written, missing, paired, is_damaged, .. } = attempt;
         let file = match written.times.first() {
@@ -278,7 +279,7 @@ impl<'a> Encoder<'a> {
         work: &Work<'_>,
         seek_us: Option<i64>,
         rate: Rate<'_>,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Attempt, Stop> {
         let Work { frames, meter, scratch, .. } = work;
         let command = self.command(frames, seek_us, rate, "-v level+info -nostats", host);
@@ -336,7 +337,7 @@ impl<'a> Encoder<'a> {
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
-    pub fn trial(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
+    pub fn trial(&self, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Result<(), ToolError>, Stop> {
         let video = &self.spec.video;
         // x264 reports an exceeded level only as a warning.
         let verbosity = if video.args.level().is_some() { "warning" } else { "error" };
@@ -357,7 +358,7 @@ impl<'a> Encoder<'a> {
         seek_us: Option<i64>,
         rate: Rate<'_>,
         options: &str,
-        host: &dyn Host,
+        host: &dyn AgentHost,
     ) -> String {
         let Outline { demuxer, origin_us, timescale, tracks, .. } = self.outline;
         let spec = self.spec;

@@ -2,9 +2,10 @@
 
 use super::timestamps::{TICKS_MAX, TimeBase, hash};
 use super::tool::{self, ToolError};
+use crate::attempt::AgentHost;
 use crate::runner::{STDOUT, Scratch};
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -131,7 +132,7 @@ impl Media {
         (file, demuxers): (&str, &str),
         shown: &str,
         scratch: &Scratch,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Result<Media, ToolError>, Stop> {
         let args = format!("-v error {shown} -of json=compact=1 {}", tool::input(file, demuxers));
         if let Err(error) = tool::ffprobe(&args, scratch, host)? {
@@ -193,7 +194,7 @@ impl Written {
     ///
     /// # Errors
     /// Fails with `output_mismatch` if the file cannot be read.
-    pub fn read(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn Host) -> Result<Written, Stop> {
+    pub fn read(file: &str, stream: usize, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Written, Stop> {
         let args = format!(
             "-v error -select_streams {stream} -show_entries packet=pts,size,flags:stream=extradata_hash \
             -show_data_hash murmur3 -of csv {}",

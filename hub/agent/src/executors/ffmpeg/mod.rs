@@ -18,10 +18,11 @@ mod tool;
 mod tracks;
 mod video;
 
+use crate::attempt::AgentHost;
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 
 pub(crate) use installed::examine;
 
@@ -29,7 +30,7 @@ pub(crate) use installed::examine;
 ///
 /// # Errors
 /// Fails if the shard is cancelled or ffmpeg fails. `forge_adapters::ffmpeg` lists the codes for bad inputs.
-pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
     let build = installed::build(&super::policy_of(host))?;
@@ -46,7 +47,7 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 }
 
 /// Reads and validates the outline: the probe stage's description of the video, which another agent may have written.
-fn outline(probed: &ProbeResult, host: &dyn Host) -> Result<Outline, Stop> {
+fn outline(probed: &ProbeResult, host: &dyn AgentHost) -> Result<Outline, Stop> {
     let outline = Outline::read(&probed.outline, host.blobs())?;
     outline.filter(|outline| tool::is_self_contained(outline.demuxer.as_str())).ok_or(Stop::BadPayload)
 }

@@ -3,13 +3,14 @@
 use super::ffprobe::Written;
 use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
 use super::tool::{self, DECODING_ERRORS, INPUT, Meter, ToolError};
+use crate::attempt::AgentHost;
 use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::{AudioCodec, Container, Word};
 use forge_adapters::ffmpeg::outline::{AudioEncoding, Outline, Role, Track};
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{MuxResult, ProbeResult, SegmentFile};
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_spec::encoding;
 
 /// The scratch file that the output is written to.
@@ -31,7 +32,7 @@ pub fn run(
     outline: &Outline,
     probed: &ProbeResult,
     files: &[SegmentFile],
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Vec<u8>, Stop> {
     let scratch = Scratch::for_shard(host)?;
     scratch.add_blob(INPUT, &probed.remuxed.unwrap_or(spec.input), host)?;
@@ -137,7 +138,7 @@ impl Muxer<'_> {
         options: &str,
         meter: Meter,
         scratch: &Scratch,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Result<(), ToolError>, Stop> {
         // `concat` starts each file where the previous one's duration ends. Each duration is the difference of two
         // rounded times, so rounding errors do not accumulate.

@@ -3,10 +3,11 @@
 use super::ffprobe::{Stream, timestamp};
 use super::timestamps::{MICROSECONDS, rescale};
 use super::tool::{self, INPUT};
+use crate::attempt::AgentHost;
 use crate::runner::{STDOUT, Scratch};
 use forge_adapters::ffmpeg::outline::FRAMES_MAX;
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
 
 /// A forward jump that counts as a discontinuity. Matches ffmpeg's `dts_delta_threshold`.
@@ -103,7 +104,12 @@ impl Listing {
     ///
     /// # Errors
     /// Fails with `input_unreadable` or `too_many_frames`.
-    pub fn read(streams: &[Stream], demuxer: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Listing, Stop> {
+    pub fn read(
+        streams: &[Stream],
+        demuxer: &str,
+        scratch: &Scratch,
+        host: &mut dyn AgentHost,
+    ) -> Result<Listing, Stop> {
         let entries = "packet=stream_index,pts,dts,duration,size,pos,flags";
         let args = format!("-v warning -show_entries {entries} -of csv=p=0 {}", tool::input(INPUT, demuxer));
         tool::ffprobe(&args, scratch, host)?.map_err(|error| error.into_stop(FailureCode::InputUnreadable))?;

@@ -10,6 +10,7 @@ use super::packets::{JUMP_US, Listing, Occurrences, Packet};
 use super::tool::{self, INPUT, Meter};
 use super::tracks::{self, Wanted};
 use super::video::Properties;
+use crate::attempt::AgentHost;
 use crate::runner::Scratch;
 use forge_adapters::ffmpeg::codec::Word;
 use forge_adapters::ffmpeg::estimates::frame_ns;
@@ -17,7 +18,7 @@ use forge_adapters::ffmpeg::outline::{FrameFormat, Outline, SEGMENTS_MAX, TIME_U
 use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::ProbeResult;
 use forge_event::{Digest, FailureCode};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_spec::encoding;
 
 /// The minimum encoding time of a default segment, which keeps the overhead of starting ffmpeg below 10%.
@@ -40,7 +41,7 @@ const LEVEL_LIMITS: [(&str, &str); 3] =
 ///
 /// # Errors
 /// Fails if ffmpeg rejects the source or the spec, or if the source has defects and the job is `strict`.
-pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
     let scratch = Scratch::for_shard(host)?;
     let mut findings = Findings::new(spec.strict);
     scratch.add_blob(INPUT, &spec.input, host)?;
@@ -141,7 +142,7 @@ struct Source {
 
 impl Source {
     /// Probes the streams of the input file, and lists their packets.
-    fn read(scratch: &Scratch, host: &mut dyn Host) -> Result<Source, Stop> {
+    fn read(scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Source, Stop> {
         let demuxers = tool::demuxers(scratch, host)?;
         let media = match Media::probe((INPUT, &demuxers), "-show_streams -show_format", scratch, host)? {
             Ok(media) => media,
@@ -173,7 +174,7 @@ impl Source {
         &mut self,
         findings: &mut Findings,
         scratch: &Scratch,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Option<Digest>, Stop> {
         let is_video_or_audio = |stream: &&Stream| stream.is_video() || stream.codec_type == "audio";
         let jumps = self.media.streams.iter().filter(is_video_or_audio).map(|stream| self.listing.of(stream).jumps);
@@ -251,7 +252,7 @@ fn encode_trial(
     frame: &Frame,
     findings: &mut Findings,
     scratch: &Scratch,
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<FrameFormat, Stop> {
     Encoder::new(spec, outline, video).trial(scratch, host)?.map_err(|error| {
         let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
@@ -298,7 +299,7 @@ fn first_frame(
     stream: &Stream,
     demuxer: &str,
     scratch: &Scratch,
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Option<Frame>, Stop> {
     for packets in [0, DAMAGED_START_PACKETS].map(|more| index.packets_to_first_frame() + more) {
         let shown = format!("-select_streams {} -read_intervals %+#{packets} -show_streams -show_frames", stream.index);
@@ -356,7 +357,7 @@ fn mux_trial(
     origin_us: i64,
     findings: &mut Findings,
     scratch: &Scratch,
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<(Vec<Track>, Media, usize), Stop> {
     let mut video_position = 0;
     let mut try_mux = |tracks: &[Track]| {

@@ -1,12 +1,13 @@
 //! Runs `ffmpeg` and `ffprobe` in the sandbox, and follows their progress.
 
+use crate::attempt::AgentHost;
 use crate::executors::policy_of;
 use crate::machine::disk;
 use crate::runner::{self, Action, LOG, Limits, ProcessSpec, STDOUT, SandboxPolicy, Scratch};
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::stages::{BlobRef, OUTPUT_BYTES_MAX};
 use forge_event::{FailureCode, Resources};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Read};
 use std::ops::Range;
@@ -72,7 +73,7 @@ pub fn is_self_contained(demuxer: &str) -> bool {
 ///
 /// # Errors
 /// Fails with `ffmpeg_missing`, or see [`ffmpeg`].
-pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<String, Stop> {
+pub fn demuxers(scratch: &Scratch, host: &mut dyn AgentHost) -> Result<String, Stop> {
     let build = super::installed::build(&policy_of(host))?;
     if let Some(names) = build.demuxers.get() {
         return Ok(names.clone());
@@ -107,7 +108,7 @@ pub fn muxer(container: Container, timescale: u32) -> String {
 ///
 /// # Errors
 /// Fails with `output_too_large`, or if the upload does.
-pub fn upload(name: &str, scratch: &Scratch, host: &dyn Host) -> Result<BlobRef, Stop> {
+pub fn upload(name: &str, scratch: &Scratch, host: &dyn AgentHost) -> Result<BlobRef, Stop> {
     let bytes = scratch.bytes(name)?;
     if bytes > OUTPUT_BYTES_MAX {
         return Err(Stop::failed(
@@ -201,7 +202,12 @@ impl ToolError {
 /// # Errors
 /// Returns the inner [`ToolError`] if ffmpeg reports an error. Anything else that ends it is a [`Stop`] that names the
 /// cause; see [`runner::Sandbox::run`].
-pub fn ffmpeg(args: &str, scratch: &Scratch, meter: Meter, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
+pub fn ffmpeg(
+    args: &str,
+    scratch: &Scratch,
+    meter: Meter,
+    host: &mut dyn AgentHost,
+) -> Result<Result<(), ToolError>, Stop> {
     let limits = Limits::new(host.resources(), TIME_MAX);
     let policy = policy_of(host);
     let args = format!("-nostdin -hide_banner -y -filter_threads 1 -progress pipe:1 {args}");
@@ -215,7 +221,7 @@ pub fn ffmpeg(args: &str, scratch: &Scratch, meter: Meter, host: &mut dyn Host) 
 ///
 /// # Errors
 /// See [`ffmpeg`].
-pub fn ffprobe(args: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
+pub fn ffprobe(args: &str, scratch: &Scratch, host: &mut dyn AgentHost) -> Result<Result<(), ToolError>, Stop> {
     let limits = Limits::new(host.resources(), TIME_MAX);
     run("ffprobe", args, scratch, &policy_of(host), limits, &mut || host.progress(0, 1))
 }

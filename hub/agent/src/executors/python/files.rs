@@ -3,12 +3,12 @@
 //! Unlike a command, a worker is still alive when its files are collected. So they are copied, and it is the worker that
 //! deletes them, within its sandbox.
 
-use crate::attempt::{Contents, KeptFolder, OutputFile};
+use crate::attempt::{AgentHost, Contents, KeptFolder, OutputFile};
 use crate::executors::command::outputs::{self, Found};
 use crate::machine::disk;
 use crate::runner::Workspace;
 use forge_event::FailureCode;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::Outcome;
 use std::fs::File;
 use std::io::{self, Read};
@@ -30,7 +30,7 @@ pub fn copy(
     found: Vec<Found>,
     workspace: &Workspace,
     scratch: &Path,
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Result<Vec<OutputFile>, Outcome>, Stop> {
     let unwritable = |error: io::Error| disk::fault(FailureCode::ScratchUnwritable, "the call's output files", &error);
     let folder = std::fs::create_dir_all(scratch).and_then(|()| tempfile::tempdir_in(scratch)).map_err(unwritable)?;

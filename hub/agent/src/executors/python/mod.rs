@@ -13,13 +13,13 @@ mod warm;
 
 use super::command::{Capture, Commands, Sandboxes, attempt_of, denials, writable_folders};
 use super::{Executor, TaskConfig};
-use crate::attempt::{Contents, Placement};
+use crate::attempt::{AgentHost, Contents, Placement};
 use crate::blobs::ShardBlobs;
 use crate::runner::{Isolation, SharedInputs, Worker, parents};
 use batch::Batch;
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_protocol::message::WorkerGroup;
 use forge_tasks::command::{INLINE_VALUE_BYTES_MAX, InputFile, TaskValue};
 use forge_tasks::python::{self, Payload, Spec};
@@ -129,7 +129,7 @@ impl Calls {
     }
 
     /// Returns a warm process to which the job's new data files have been added. If that fails, a new one has to do.
-    fn extend_warm(&self, key: &WorkerKey, lease: LeaseId, host: &mut dyn Host) -> Option<Process> {
+    fn extend_warm(&self, key: &WorkerKey, lease: LeaseId, host: &mut dyn AgentHost) -> Option<Process> {
         let files = Files::of(&key.spec, lease, host.blobs()).ok()?;
         let mut process = self.warm.take_extensible(key, lease.job, files.inputs())?;
         process.worker.workspace.add_shared_inputs(files.inputs(), host).ok()?.then_some(process)
@@ -194,7 +194,7 @@ impl Executor for Calls {
     }
 
     /// Runs a batch of calls in a warm or a new worker, and returns its encoded result.
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, host.blobs())?;
         self.sandboxes.check_network(&spec.options)?;

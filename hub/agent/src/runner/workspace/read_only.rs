@@ -2,12 +2,13 @@
 //! links to them. Only where a task could change them does each workspace have its own.
 
 use super::{SharedInputs, Workspace, is_root, parents, protects_inputs};
+use crate::attempt::AgentHost;
 use crate::runner::request::Isolation;
 use crate::runner::scratch::unwritable;
 use crate::runner::shared_copies::SharedCopies;
 use crate::runner::staging;
 use crate::runner::tree::{self, Identity};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::{EntryKind, InputFile};
 use rustix::fs::{CWD, FileType, Mode, fchmod, fstat};
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use std::os::unix::fs::MetadataExt;
 
 impl Workspace {
     /// Downloads the inputs that all tasks share, and creates them or their mount points.
-    pub(super) fn stage_read_only(&mut self, inputs: SharedInputs<'_>, host: &mut dyn Host) -> Result<(), Stop> {
+    pub(super) fn stage_read_only(&mut self, inputs: SharedInputs<'_>, host: &mut dyn AgentHost) -> Result<(), Stop> {
         let isolation = self.profile.isolation;
         if protects_inputs(isolation) {
             let folder = self.path.parent().expect("a scratch directory is inside a folder");

@@ -1,6 +1,7 @@
 //! Tests what a video job reserves, downloads and reports while it runs.
 
 use super::media_dir::{MediaDir, bench};
+use crate::standalone::Standalone;
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_adapters::ffmpeg::source_size::SourceSize;
 use forge_adapters::ffmpeg::stages::Stage;
@@ -69,7 +70,7 @@ fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u
         let reserved =
             Resources { memory_bytes: memory_bytes.unwrap_or(host.resources().memory_bytes), ..host.resources() };
         let mut watcher = Watcher { host, reserved, source, source_bytes_read: Cell::new(0), permille: 0 };
-        let result = ffmpeg::run(payload, &mut watcher);
+        let result = ffmpeg::run(payload, &mut Standalone(&mut watcher));
         let source_bytes_read = watcher.source_bytes_read.get();
         let permille = watcher.permille;
         footprints.borrow_mut().push(Footprint { reserved, source_bytes_read, permille });

@@ -1,5 +1,6 @@
 //! A temporary directory for generating media files and inspecting them with ffmpeg and ffprobe.
 
+use crate::standalone::Standalone;
 use forge_adapters::ffmpeg::Ffmpeg;
 use forge_agent::executors::ffmpeg;
 use forge_conformance::{MemoryBlobs, TestJob};
@@ -120,7 +121,13 @@ pub fn transcode(dir: &MediaDir, source: &str, spec: Value, groupings: &[Option<
 
 pub fn bench<'a>(blobs: &'a MemoryBlobs, input: Digest, mut spec: Value, groupings: &[Option<u64>]) -> TestJob<'a> {
     spec["input"] = json!(input.to_string());
-    TestJob { adapter: &Ffmpeg, spec, groupings: groupings.to_vec(), blobs, run: &ffmpeg::run }
+    TestJob {
+        adapter: &Ffmpeg,
+        spec,
+        groupings: groupings.to_vec(),
+        blobs,
+        run: &|payload, host| ffmpeg::run(payload, &mut Standalone(host)),
+    }
 }
 
 /// Returns the code and message of a job's failure, which must be one that is not retried on every agent.

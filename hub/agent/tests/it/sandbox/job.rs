@@ -1,7 +1,7 @@
 //! Runs the tasks of a command job through the executor, without a hub.
 
 use super::runner::SANDBOXES;
-use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
+use forge_agent::attempt::{AgentHost, Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::host::{Host, Stop};
 use forge_agent::runner::Sandbox;
@@ -12,7 +12,6 @@ use forge_projections::adapter::{Adapter, Blobs};
 use forge_protocol::TaskTerms;
 use forge_tasks::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
 use serde_json::{Value, json};
-use std::any::Any;
 use std::io::Read;
 use tempfile::TempDir;
 
@@ -174,8 +173,10 @@ impl Host for TaskHost<'_> {
     fn resources(&self) -> Resources {
         self.job.resources
     }
+}
 
-    fn extension(&self) -> Option<&dyn Any> {
+impl AgentHost for TaskHost<'_> {
+    fn attempt(&self) -> Option<&Attempt> {
         Some(&self.attempt)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::job::confining;
 use super::runner::{SANDBOXES, failure};
-use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
+use forge_agent::attempt::{AgentHost, Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::executors::python::Calls;
 use forge_agent::host::{Host, Stop};
@@ -17,7 +17,6 @@ use forge_tasks::command::{Outcome, TaskResult, TaskValue};
 use forge_tasks::python::record::{self, Status};
 use forge_tasks::python::{Payload, Python};
 use serde_json::json;
-use std::any::Any;
 use std::sync::LazyLock;
 use tempfile::TempDir;
 
@@ -156,8 +155,10 @@ impl Host for CallHost {
     fn resources(&self) -> Resources {
         RESERVED
     }
+}
 
-    fn extension(&self) -> Option<&dyn Any> {
+impl AgentHost for CallHost {
+    fn attempt(&self) -> Option<&Attempt> {
         Some(&self.attempt)
     }
 }

@@ -1,6 +1,7 @@
 //! A Monte Carlo executor that counts the cells it computes, and stalls partway through its first run.
 
 use forge_agent::Executor;
+use forge_agent::attempt::AgentHost;
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Adapters, Blobs};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,7 +52,7 @@ impl Executor for Counted {
         forge_adapters::Registry.newest(self.kind()).expect("a built-in kind").version()
     }
 
-    fn run(&self, payload: &[u8], agent: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], agent: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         let is_first = self.run() == 0;
         let mut host = Counting { agent, shared: &self.0, is_first, done: 0 };
         forge_kernels::monte_carlo::run(payload, &mut host)
@@ -59,7 +60,7 @@ impl Executor for Counted {
 }
 
 struct Counting<'a> {
-    agent: &'a mut dyn Host,
+    agent: &'a mut dyn AgentHost,
     shared: &'a Shared,
     is_first: bool,
     done: u64,

@@ -2,7 +2,8 @@
 
 use super::support::WAIT;
 use super::support::frames::read;
-use forge_agent::host::{Host, Stop};
+use forge_agent::attempt::AgentHost;
+use forge_agent::host::Stop;
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry, Stopped};
 use forge_event::{AgentId, Digest, JobId, LeaseId, ProjectId, ProviderId, ResultOutcome, ShardIndex, signing};
 use forge_network::{Identity, verify};
@@ -267,7 +268,7 @@ impl Executor for Gate {
         1
     }
 
-    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
         self.starts.fetch_add(1, Ordering::SeqCst);
         loop {
             host.progress(0, 1)?;

@@ -5,11 +5,12 @@
 
 use super::discovery::Python;
 use super::settings::Settings;
+use crate::attempt::AgentHost;
 use crate::executors::environments::manifest::{self, Depth};
 use crate::executors::environments::{Build, Builder, CPUS, DOWNLOADS, Installed, failed, tree_bytes, unwritable};
 use crate::runner::{Access, readable, tree};
 use forge_event::ProjectId;
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_tasks::command::software::{Wheel, is_wheel_name};
 use forge_tasks::python::{EXCLUDED_MARKER, is_requirement};
 use rustix::fs::{CWD, renameat};
@@ -35,7 +36,7 @@ pub fn build(
     python: &Python,
     packages: &[String],
     wheels: &[Wheel],
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Installed, Stop> {
     // The hub has checked this too, but a path or a URL would make uv run a package's code.
     if let Some(invalid) = packages.iter().find(|package| !is_requirement(package)) {
@@ -84,7 +85,7 @@ fn start<'b>(
     uv: &Path,
     python: &Python,
     wheels: &[Wheel],
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<Build<'b>, Stop> {
     let settings = Settings::read();
     let mut readable = readable::for_commands(builder.policy());
@@ -127,7 +128,7 @@ fn install(
     python: &Python,
     packages: &[String],
     wheels: &[Wheel],
-    host: &mut dyn Host,
+    host: &mut dyn AgentHost,
 ) -> Result<(), Stop> {
     let uv = [uv, "--quiet", "--color=never", "--no-python-downloads", "--cache-dir", DOWNLOADS];
     let create = ["venv", "--no-project", "--relocatable", "--python", &python.executable, PREFIX];

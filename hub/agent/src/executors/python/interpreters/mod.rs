@@ -8,12 +8,13 @@ mod tests;
 
 pub use discovery::{PythonError, Pythons};
 
+use crate::attempt::AgentHost;
 use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
 use crate::runner::Isolation;
 use discovery::Python;
 use forge_event::{Digest, FailureCode, ProjectId};
-use forge_kernels::host::{Host, Stop};
+use forge_kernels::host::Stop;
 use forge_spec::encoding::encode;
 use forge_tasks::command::software::Wheel;
 use settings::Settings;
@@ -112,7 +113,7 @@ impl Interpreters {
         packages: Option<&[String]>,
         wheels: &[Wheel],
         venv: Option<Digest>,
-        host: &mut dyn Host,
+        host: &mut dyn AgentHost,
     ) -> Result<Arc<Interpreter>, Stop> {
         let pythons = self.pythons.current();
         let Some(python) = pythons.iter().find(|python| version.is_none_or(|version| python.version == version)) else {

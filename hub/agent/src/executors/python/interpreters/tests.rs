@@ -1,9 +1,11 @@
 //! Tests with shell scripts in place of Python and uv. hub/python/tests/test_packages.py uses the real ones.
 
 use super::*;
+use crate::attempt::Attempt;
 use crate::runner::{Isolation, Sandbox, SandboxPolicy, readable};
 use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_kernels::host::Bare;
+use forge_kernels::host::Host;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -176,6 +178,12 @@ fn options_paths_and_urls_never_reach_uv() {
 #[test]
 fn cancelled_build_is_started_again_by_the_next_task() {
     struct CancelsOnceExists(PathBuf);
+    impl AgentHost for CancelsOnceExists {
+        fn attempt(&self) -> Option<&Attempt> {
+            None
+        }
+    }
+
     impl Host for CancelsOnceExists {
         fn progress(&mut self, _: u64, _: u64) -> Result<(), Stop> {
             if self.0.exists() { Err(Stop::Cancelled) } else { Ok(()) }

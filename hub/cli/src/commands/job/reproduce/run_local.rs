@@ -10,7 +10,7 @@ use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OU
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
 use clap::Args;
-use forge_agent::attempt::{Attempt, Contents, OutputFile, Placement, Stream};
+use forge_agent::attempt::{AgentHost, Attempt, Contents, OutputFile, Placement, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::executors::gpus::Inventory;
 use forge_agent::executors::{Secrets, Volumes};
@@ -23,7 +23,6 @@ use forge_event::gpu::WHOLE_PERMILLE;
 use forge_event::{GpuSet, LeaseId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
 use forge_tasks::command::{self, Outcome, Spec, TaskResult, WRITABLE, manifest};
-use std::any::Any;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
@@ -268,8 +267,10 @@ impl Host for Terminal<'_> {
     fn resources(&self) -> Resources {
         self.reserved
     }
+}
 
-    fn extension(&self) -> Option<&dyn Any> {
+impl AgentHost for Terminal<'_> {
+    fn attempt(&self) -> Option<&Attempt> {
         Some(&self.attempt)
     }
 }
