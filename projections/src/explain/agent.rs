@@ -1,7 +1,7 @@
 //! Explains why an agent is or is not receiving work.
 
-use super::Explainer;
 use super::supply::OBJECTION_SEARCHES_MAX;
+use super::{Audience, Explainer};
 use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
 use crate::rules::objections;
@@ -12,13 +12,12 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, JobId, Resources, TrustLevel, TrustReason};
 
 impl Explainer<'_> {
-    /// Explains why an agent is or is not receiving work. Returns `None` if the agent does not exist. `sees_agents`
-    /// allows naming jobs of other projects.
-    pub fn agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
+    /// Explains why an agent is or is not receiving work. Returns `None` if the agent does not exist.
+    pub fn agent(&self, id: AgentId, audience: Audience) -> Option<Explanation> {
         let agent = self.agents.get(id)?;
-        let mut why = self.why_agent(id, agent, sees_agents);
+        let mut why = self.why_agent(id, agent, audience);
         for (project, outvoted) in self.scheduler.workers().outvotes(id) {
-            if !sees_agents {
+            if !audience.sees_agents() {
                 why.headline += ". It was outvoted in a project, and gets only verified work there";
                 break;
             }
@@ -106,7 +105,7 @@ impl Explainer<'_> {
     }
 
     /// Returns the first reason that keeps an agent from receiving work, from the most lasting to the least.
-    fn why_agent(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
+    fn why_agent(&self, id: AgentId, agent: &Agent, audience: Audience) -> Why {
         let reputation = &self.verification.trust()[id];
         let worker = &self.scheduler.workers()[id];
         if reputation.trust_level == TrustLevel::Removed {
@@ -167,11 +166,11 @@ impl Explainer<'_> {
             );
             return Why::new(Reason::WindowFull, worker.freed_by, headline);
         }
-        self.why_idle(id, sees_agents)
+        self.why_idle(id, audience)
     }
 
     /// Explains why an agent is not given any of the pending shards.
-    fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
+    fn why_idle(&self, id: AgentId, audience: Audience) -> Why {
         let workers = self.scheduler.workers();
         let demand_of = |job: JobId| {
             let work = self.scheduler.work(job).expect("a pending job is unfinished");
@@ -233,7 +232,9 @@ impl Explainer<'_> {
             step("jobs with pending shards", pending.len()),
             step("that this agent can run", matching.len())
         ];
-        if sees_agents && let Some(first) = matching.first() {
+        if audience.sees_agents()
+            && let Some(first) = matching.first()
+        {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
         why.headline += &reservations(worker);

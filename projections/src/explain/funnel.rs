@@ -1,7 +1,7 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free CPU".
 
-use super::Explainer;
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, Why};
+use super::{Audience, Explainer};
 use crate::agents::Agent;
 use crate::demand::Demand;
 use crate::rules::objections;
@@ -23,7 +23,7 @@ enum Readiness {
 
 impl Explainer<'_> {
     /// Adds what takes a scan of all agents to the reason why a shard is pending, unless the agents have no part in it.
-    pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, sees_agents: bool) {
+    pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, audience: Audience) {
         use Reason::*;
         let job = &self.jobs[id.job];
         if Stop::of(job).is_some()
@@ -35,7 +35,7 @@ impl Explainer<'_> {
             return;
         }
         let demand = self.scheduler.work(id.job).expect("the shard is pending").demand(job, id.shard);
-        (why.funnel, why.agents) = self.funnel(id, &demand, sees_agents);
+        (why.funnel, why.agents) = self.funnel(id, &demand, audience);
         why.suggestions.splice(..0, self.suggestions(&job.submitted.requirements, &demand));
         if matches!(why.code, NoFreeCpu | BehindOtherJobs | BehindOtherProjects) && self.are_gpus_fragmented(&demand) {
             why.headline += super::FRAGMENTED_GPUS;
@@ -50,7 +50,7 @@ impl Explainer<'_> {
     }
 
     /// Counts the agents that remain after each successive filter, and lists those that get furthest.
-    fn funnel(&self, shard: ShardId, required: &Demand, sees_agents: bool) -> (Vec<Step>, Vec<AgentVerdict>) {
+    fn funnel(&self, shard: ShardId, required: &Demand, audience: Audience) -> (Vec<Step>, Vec<AgentVerdict>) {
         let objection_to = objections(self.0, (shard.job, shard.shard), required);
         let conditions = self.scheduler.workers().conditions_of(required);
         let final_filters = ["not draining", "not avoided", "with a free CPU"];
@@ -71,7 +71,7 @@ impl Explainer<'_> {
             for count in remaining_counts[..=last_passed].iter_mut() {
                 *count += 1;
             }
-            if sees_agents && (last_passed >= conditions_start || agent.session.is_none()) {
+            if audience.sees_agents() && (last_passed >= conditions_start || agent.session.is_none()) {
                 let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
                 let excluded_by = unmet.map(|condition| condition.name.as_str());
                 listed_agents.push((

@@ -1,6 +1,6 @@
 //! Explains the state of a job.
 
-use super::{Cost, Explainer, Explanation, Reason, Remedy, Supplies, Why, message, unit_of};
+use super::{Audience, Cost, Explainer, Explanation, Reason, Remedy, Supplies, Why, message, unit_of};
 use crate::jobs::{Job, JobState};
 use crate::rules::stage_price;
 use alloc::format;
@@ -8,10 +8,10 @@ use alloc::string::String;
 use forge_event::{Credits, EventIndex, Failure, JobId, Phase};
 
 impl Explainer<'_> {
-    /// Explains the state of a job. Returns `None` if the job does not exist. `sees_agents` allows naming agents.
-    pub fn job(&self, id: JobId, sees_agents: bool) -> Option<Explanation> {
+    /// Explains the state of a job. Returns `None` if the job does not exist.
+    pub fn job(&self, id: JobId, audience: Audience) -> Option<Explanation> {
         let job = self.jobs.get(id)?;
-        let explanation = self.explanation(id, job.reported_state().name(), self.why_job(id, job, sees_agents));
+        let explanation = self.explanation(id, job.reported_state().name(), self.why_job(id, job, audience));
         Some(Explanation { cost: self.cost_of(id, job), ..explanation })
     }
 
@@ -38,15 +38,15 @@ impl Explainer<'_> {
     }
 
     /// Returns the main reason for a job's current state.
-    pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+    pub(super) fn why_job(&self, id: JobId, job: &Job, audience: Audience) -> Why {
         if let Some(ended) = job.ended {
             return self.why_finished(id, job, ended);
         }
         let Some(mut why) = self.waiting(id, job, &mut Supplies::default()) else {
-            return self.why_under_way(id, job, sees_agents);
+            return self.why_under_way(id, job, audience);
         };
         if let Some(shard) = why.next_shard {
-            self.add_funnel(&mut why, shard, sees_agents);
+            self.add_funnel(&mut why, shard, audience);
             let unit = unit_of(job);
             let running = match job.running_count() {
                 0 => return why,
@@ -99,10 +99,11 @@ impl Explainer<'_> {
     }
 
     /// Explains a job that has all its results and is waiting for spot checks.
-    fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
+    fn why_verifying(&self, id: JobId, audience: Audience) -> Why {
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
-        let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
+        let since =
+            if audience.sees_agents() { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
             1.. if awaits_agent => {
@@ -128,9 +129,9 @@ impl Explainer<'_> {
     }
 
     /// Explains an unfinished job that is not waiting.
-    fn why_under_way(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+    fn why_under_way(&self, id: JobId, job: &Job, audience: Audience) -> Why {
         if job.state == JobState::Verifying {
-            return self.why_verifying(id, sees_agents);
+            return self.why_verifying(id, audience);
         }
         if job.is_complete() {
             let since = job.running.map(|effect| effect.started);

@@ -39,6 +39,22 @@ const NAMED_DEPENDENCIES_MAX: usize = 3;
 /// Maximum number of relaxed requirements that are evaluated for suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
+/// Who an answer is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Audience {
+    /// The answer names no agent, and does not reveal which results are being spot-checked.
+    Client,
+    /// Someone who may inspect agents.
+    Operator,
+}
+
+impl Audience {
+    /// Returns whether the audience may see agents and their spot checks.
+    pub fn sees_agents(self) -> bool {
+        self == Audience::Operator
+    }
+}
+
 /// The number of agents (or jobs) that remain after applying one more filter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {

@@ -1,6 +1,8 @@
 //! Explains the state of a shard.
 
-use super::{AgentVerdict, Cost, Explainer, Explanation, Reason, Supplies, Verdict, Why, describe, time_left, unit_of};
+use super::{
+    AgentVerdict, Audience, Cost, Explainer, Explanation, Reason, Supplies, Verdict, Why, describe, time_left, unit_of,
+};
 use crate::agents::Agent;
 use crate::jobs::Job;
 use crate::scheduler::{Grant, ShardState};
@@ -10,13 +12,13 @@ use alloc::string::{String, ToString};
 use forge_event::{AgentId, Credits, LeaseId, Phase, Resources, Runs, ShardId, ShardIndex, Timestamp};
 
 impl Explainer<'_> {
-    /// Explains the state of a shard. Returns `None` if the shard does not exist. `sees_agents` allows naming agents.
-    pub fn shard(&self, id: ShardId, sees_agents: bool) -> Option<Explanation> {
+    /// Explains the state of a shard. Returns `None` if the shard does not exist.
+    pub fn shard(&self, id: ShardId, audience: Audience) -> Option<Explanation> {
         let job = self.jobs.get(id.job)?;
         if u64::from(id.shard) >= job.shard_count || job.submitted.skips(id.shard) {
             return None;
         }
-        let (state, why) = self.why_shard(id, job, sees_agents);
+        let (state, why) = self.why_shard(id, job, audience);
         // A task is priced as if it ran until its time limit. Any other shard has a fixed rate.
         let charge = match job.time_limit(id.shard) {
             Some(limit) => {
@@ -33,9 +35,9 @@ impl Explainer<'_> {
     }
 
     /// Returns the name of a shard's state, and the reason for it.
-    fn why_shard(&self, id: ShardId, job: &Job, sees_agents: bool) -> (&'static str, Why) {
+    fn why_shard(&self, id: ShardId, job: &Job, audience: Audience) -> (&'static str, Why) {
         let Some(work) = self.scheduler.work(id.job) else {
-            let why = self.why_job(id.job, job, sees_agents);
+            let why = self.why_job(id.job, job, audience);
             return (job.state.name(), why);
         };
         if matches!(work.state(id.shard), ShardState::Pending(_)) {
@@ -44,17 +46,19 @@ impl Explainer<'_> {
         }
         if work.is_accepted(id.shard) {
             // Hide spot checks from clients, who could otherwise tip off the agents.
-            if sees_agents && let Some(spot_check) = self.verification.spot_checks().get(id.job, id.shard) {
+            if audience.sees_agents()
+                && let Some(spot_check) = self.verification.spot_checks().get(id.job, id.shard)
+            {
                 return ("verifying", self.why_spot_checked(id, spot_check));
             }
             return self.why_done(id);
         }
         let first_of_batch = work.batch_of(id.shard).first;
         if let Some((agent, grant)) = self.grant_of(ShardId { shard: first_of_batch, ..id }) {
-            return ("running", self.why_leased(agent, first_of_batch, grant, sees_agents));
+            return ("running", self.why_leased(agent, first_of_batch, grant, audience));
         }
         let mut why = self.why_pending(id, job, work, &mut Supplies::default());
-        self.add_funnel(&mut why, id, sees_agents);
+        self.add_funnel(&mut why, id, audience);
         if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
             let verdict = if job.has_tasks() { "outvoted or removed" } else { "proven wrong" };
             why.headline += &format!(". Its previous result was recalled because an agent was {verdict}");
@@ -67,9 +71,9 @@ impl Explainer<'_> {
     }
 
     /// Explains a shard that `agent` holds under `grant`.
-    fn why_leased(&self, agent: AgentId, shard: ShardIndex, grant: &Grant, sees_agents: bool) -> Why {
+    fn why_leased(&self, agent: AgentId, shard: ShardIndex, grant: &Grant, audience: Audience) -> Why {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
-        let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
+        let who = if audience.sees_agents() { agent.to_string() } else { "an agent".to_string() };
         let term_left = time_left(self.at, self.cluster.time_of(grant.deadline));
         let reservation = match grant.reserved {
             _ if grant.set_aside.contains(shard) => ", and holds no CPU".to_string(),
@@ -96,7 +100,9 @@ impl Explainer<'_> {
             ),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
-        if sees_agents && let Some(record) = self.agents.get(agent) {
+        if audience.sees_agents()
+            && let Some(record) = self.agents.get(agent)
+        {
             why.agents.push(holder_verdict(agent, record, lease, self.cluster.time_of(grant.deadline)));
         }
         why

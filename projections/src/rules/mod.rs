@@ -60,7 +60,7 @@ pub use deletion::undeletable;
 pub use execution::recall_results;
 pub(crate) use execution::reservation;
 pub use lifecycle::jobs::admit::{
-    REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_project_limits, check_verifiable,
+    REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_job_count, check_verifiable,
 };
 pub use lifecycle::jobs::dependencies::{check_dependency, require_ordinary};
 pub use lifecycle::scheduling::objections::objections;

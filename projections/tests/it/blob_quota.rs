@@ -4,7 +4,7 @@ use crate::harness::Hub;
 use crate::harness::cluster::Cluster;
 use forge_event::{BlobDeleted, BlobRecorded, Digest, JobId, Quota, QuotaSet};
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::explain::{Explainer, Reason};
+use forge_projections::explain::{Audience, Explainer, Reason};
 
 const FILLER: Digest = Digest([7; 32]);
 
@@ -41,7 +41,7 @@ fn running_and_new_jobs_wait_and_carry_on_by_themselves() {
         cluster.finish(agent, TaskVerdict::Succeeded);
         assert_eq!(cluster.jobs_on(agent), []);
         for job in [running, new] {
-            let why = Explainer(&cluster.hub.leader.world).job(job, false).unwrap();
+            let why = Explainer(&cluster.hub.leader.world).job(job, Audience::Client).unwrap();
             assert_eq!(why.reason, Reason::ProjectLimit);
             assert!(why.headline.contains("blob quota"), "{}", why.headline);
         }

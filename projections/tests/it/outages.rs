@@ -11,7 +11,7 @@ use forge_event::{
 use forge_memory_hub::facts::joined;
 use forge_projections::Rejection;
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::explain::{Explainer, Reason};
+use forge_projections::explain::{Audience, Explainer, Reason};
 
 const NODE: NodeId = NodeId(1);
 const HOUR_S: u64 = 3_600;
@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     fn reason(&self, job: JobId) -> Reason {
-        Explainer(&self.hub.leader.world).job(job, false).unwrap().reason
+        Explainer(&self.hub.leader.world).job(job, Audience::Client).unwrap().reason
     }
 
     /// Returns a job that has just ended, as the fact with which retention would delete it.

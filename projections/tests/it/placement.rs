@@ -12,7 +12,7 @@ use forge_event::{
     ShardReportedFailed,
 };
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 
 struct Fixture {
     hub: Hub,
@@ -172,7 +172,7 @@ fn gpu_count_limits_concurrent_shards() {
     let never = fixture.submit(too_many);
     fixture.deliver(0, job);
     assert_eq!((count(&fixture, job), count(&fixture, never)), (1, 0), "the freed GPUs should go to the next shard");
-    let why = Explainer(&fixture.hub.leader.world).job(never, false).unwrap();
+    let why = Explainer(&fixture.hub.leader.world).job(never, Audience::Client).unwrap();
     assert_eq!(why.headline, "No connected agent matches gpu=a100:4 (available: a100:3:80GiB)");
 }
 
@@ -224,7 +224,7 @@ fn two_half_free_gpus_are_not_a_free_one_and_later_shares_wait_their_turn() {
     fixture.deliver(0, halves[0]);
     let waiting = ["1", "0.5"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
     assert_eq!(waiting.map(|job| fixture.gpus_of(job).len()), [0, 0]);
-    let why = Explainer(&fixture.hub.leader.world).job(waiting[0], false).unwrap();
+    let why = Explainer(&fixture.hub.leader.world).job(waiting[0], Audience::Client).unwrap();
     assert!(why.headline.contains("The free shares are on different GPUs"), "{}", why.headline);
     fixture.deliver(0, halves[2]);
     assert_eq!(waiting.map(|job| fixture.gpus_of(job)), [[1], [0]]);
@@ -406,6 +406,6 @@ fn job_that_is_pinned_to_a_build_says_why_it_leaves_an_agent_idle() {
         ..Hub::submission(fixture.project, 10)
     });
     assert_eq!(fixture.holders(job), [0]);
-    let why = Explainer(&fixture.hub.leader.world).job(job, false).unwrap();
+    let why = Explainer(&fixture.hub.leader.world).job(job, Audience::Client).unwrap();
     assert!(why.headline.contains("Waiting for an agent with the software build"), "{}", why.headline);
 }

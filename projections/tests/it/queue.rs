@@ -4,7 +4,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::{Hub, fake};
 use forge_event::{FailureCode, LeaseId};
 use forge_projections::adapter::TaskVerdict;
-use forge_projections::explain::{Explainer, Reason};
+use forge_projections::explain::{Audience, Explainer, Reason};
 
 #[test]
 fn retries_that_no_agent_can_run_hold_up_nobody() {
@@ -118,7 +118,7 @@ fn backoff_is_not_given_as_the_reason_while_no_agent_has_room() {
     let agent = cluster.agent(1, 4);
     let job = cluster.job(1, 1);
     cluster.report(agent, FailureCode::AgentDisk);
-    let reason = |hub: &Hub| Explainer(&hub.follower).job(job, false).map(|why| why.reason);
+    let reason = |hub: &Hub| Explainer(&hub.follower).job(job, Audience::Client).map(|why| why.reason);
     assert_eq!(reason(&cluster.hub), Some(Reason::BackingOff));
     cluster.job(1, 1);
     assert_eq!(reason(&cluster.hub), Some(Reason::NoFreeCpu));
@@ -172,7 +172,7 @@ fn every_shortage_holds_tasks_back_until_it_lapses() {
         let job = cluster.job(8, 1);
         cluster.report(agent, code);
         assert_eq!(cluster.jobs_on(agent).len(), 3, "{code}");
-        let why = Explainer(&cluster.hub.follower).job(job, false).unwrap();
+        let why = Explainer(&cluster.hub.follower).job(job, Audience::Client).unwrap();
         assert_eq!(why.reason, Reason::AgentShortage);
         assert!(why.headline.contains(code.shortage().unwrap()), "{}", why.headline);
 

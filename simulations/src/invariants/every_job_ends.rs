@@ -1,7 +1,7 @@
 //! Once the faults are over, every request gets a response, every job finishes and all nodes converge.
 
 use super::{Invariant, Observation};
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 
 pub struct EveryJobEnds;
 
@@ -15,7 +15,7 @@ impl Invariant for EveryJobEnds {
             Observation::Stuck { what } => Err(what.clone()),
             Observation::End { world } => {
                 let open = world.jobs.iter().filter(|(_, job)| job.ended.is_none());
-                let why = |id| Explainer(world).job(id, false).map(|why| why.headline).unwrap_or_default();
+                let why = |id| Explainer(world).job(id, Audience::Client).map(|why| why.headline).unwrap_or_default();
                 let open: Vec<String> = open.map(|(id, _)| format!("{id} ({})", why(id))).take(5).collect();
                 if open.is_empty() { Ok(()) } else { Err(format!("unfinished jobs: {}", open.join(", "))) }
             }

@@ -2,6 +2,13 @@
 
 const ASTERISK_COUNT: usize = 3;
 
+/// Whether more output may follow a chunk, and so complete a secret that begins at its end.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Chunk {
+    Intermediate,
+    Last,
+}
+
 /// A streaming filter that hides secrets in a task's output.
 #[derive(Clone, Default)]
 pub struct Mask {
@@ -38,11 +45,12 @@ impl Mask {
 
     /// Masks a text that is not part of the stream.
     pub fn whole(&self, text: &[u8]) -> Vec<u8> {
-        Mask { secrets: self.secrets.clone(), ..Mask::default() }.push(text, true)
+        Mask { secrets: self.secrets.clone(), ..Mask::default() }.push(text, Chunk::Last)
     }
 
     /// Takes the next part of the stream, and returns what can be shown. Nothing is held back if it `is_last`.
-    pub fn push(&mut self, bytes: &[u8], is_last: bool) -> Vec<u8> {
+    pub fn push(&mut self, bytes: &[u8], chunk: Chunk) -> Vec<u8> {
+        let is_last = chunk == Chunk::Last;
         let all = [&self.held, bytes].concat();
         let mut rest = &all[..];
         let mut shown = Vec::with_capacity(all.len());
@@ -76,8 +84,8 @@ mod tests {
         let text = b"aab abc ab\n> second line\na";
         for size in 1..=text.len() {
             let mut mask = Mask::new(["ab", "abc", "first line\nsecond line"].into_iter());
-            let mut shown = Vec::from_iter(text.chunks(size).flat_map(|part| mask.push(part, false)));
-            shown.extend(mask.push(&[], true));
+            let mut shown = Vec::from_iter(text.chunks(size).flat_map(|part| mask.push(part, Chunk::Intermediate)));
+            shown.extend(mask.push(&[], Chunk::Last));
             assert_eq!(String::from_utf8_lossy(&shown), "a*** *** ***\n> ***\na", "in parts of {size}");
         }
     }

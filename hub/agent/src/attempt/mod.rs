@@ -18,7 +18,7 @@ mod shutdown;
 
 pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
-pub use shutdown::Shutdown;
+pub use shutdown::{Shutdown, Trigger};
 
 use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;

@@ -8,6 +8,14 @@ const SIGNAL_WINDOW: Duration = Duration::from_secs(2);
 /// Programs are killed this long before the agent stops, so that their logs can be delivered.
 const DELIVERY_TIME: Duration = Duration::from_secs(1);
 
+/// What has made an agent stop taking work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Trigger {
+    Signal,
+    /// Its own schedule, or a request from the hub.
+    Other,
+}
+
 /// How far an agent has got with shutting down. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown(Arc<Mutex<Option<Drain>>>);
@@ -26,11 +34,11 @@ impl Shutdown {
     }
 
     /// Records that the agent takes no more work, and will be gone at `stop_at`. Only the first call counts.
-    pub fn begin(&self, now: Instant, stop_at: Option<Instant>, is_signalled: bool) {
+    pub fn begin(&self, now: Instant, stop_at: Option<Instant>, trigger: Trigger) {
         self.drain().get_or_insert(Drain {
             since: now,
             stop_at,
-            signalled_at: is_signalled.then_some(now),
+            signalled_at: if trigger == Trigger::Signal { Some(now) } else { None },
             is_evicting: false,
         });
     }
@@ -74,7 +82,7 @@ mod tests {
         let start = Instant::now();
         let s = Duration::from_secs;
         assert_eq!(shutdown.stop_within(start, s(10), true), None);
-        shutdown.begin(start, Some(start + s(61)), false);
+        shutdown.begin(start, Some(start + s(61)), Trigger::Other);
         let due = |grace, can_checkpoint| {
             (0..).find(|at| shutdown.stop_within(start + s(*at), s(grace), can_checkpoint).is_some())
         };

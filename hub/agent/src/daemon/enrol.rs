@@ -6,7 +6,7 @@ use super::dial::DialError;
 use super::fleet::Fleet;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::disk::private_folder;
-use crate::session::End;
+use crate::session::{End, Phase};
 use crate::work::activity::{OutageLog, with_causes};
 use forge_event::{AgentId, EventIndex, ProviderId, signing};
 use forge_network::{Identity, IdentityError};
@@ -231,8 +231,7 @@ async fn try_hub(
         assembler.next::<HubToAgent>().ok()?
     };
     let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
-    let was_up = false;
-    if let End::Incompatible(reason) = End::of(&connection, was_up) {
+    if let End::Incompatible(reason) = End::of(&connection, Phase::Handshake) {
         return Err(EnrolError::Incompatible(reason));
     }
     connection.close(forge_protocol::CloseCode::Done.number().into(), b"done");

@@ -4,6 +4,7 @@ use super::agent::{AgentHandle, Stopped};
 use super::config::AgentConfig;
 use super::enrol::EnrolError;
 use super::fleet::{Fleet, StartError};
+use crate::attempt::Trigger;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::work::activity::{LOG_INTERVAL, ShardCounts};
 use forge_event::AgentId;
@@ -239,8 +240,8 @@ async fn drain(
     }
     let timeout_at = options.drain_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let stop_at = timeout_at.into_iter().chain(schedule.stop_at).min();
-    let is_signalled = why == STOP_REQUESTED;
-    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), is_signalled);
+    let trigger = if why == STOP_REQUESTED { Trigger::Signal } else { Trigger::Other };
+    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), trigger);
 
     let mut is_evicting = false;
     let stopped = loop {

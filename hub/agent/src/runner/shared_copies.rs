@@ -5,6 +5,7 @@
 
 use super::input_space::{Claim, InputSpace};
 use super::scratch::{remove_tree, unwritable};
+use super::staging::Permission;
 use super::{SharedInputs, parents, staging};
 use crate::attempt::AgentHost;
 use crate::blobs::ShardBlobs;
@@ -187,8 +188,8 @@ impl SharedCopy {
                 EntryKind::Link { target } => symlink(target, path).map_err(unwritable)?,
                 EntryKind::File { .. } => drop(staging::copy(&file.entry, &path, has_write_bit, host)?),
                 EntryKind::Placeholder { bytes } => {
-                    let is_writable = false;
-                    staging::create_placeholder(&file.entry, *bytes, &path, is_writable).map_err(unwritable)?;
+                    staging::create_placeholder(&file.entry, *bytes, &path, Permission::ReadOnly)
+                        .map_err(unwritable)?;
                 }
             }
         }

@@ -17,6 +17,19 @@ use std::time::{Duration, SystemTime};
 /// The largest size that a placeholder shows. Common file systems allow it.
 const PLACEHOLDER_BYTES_MAX: u64 = 1 << 40;
 
+/// Whether a task may write to a file or a folder.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Permission {
+    ReadOnly,
+    Writable,
+}
+
+impl Permission {
+    pub(super) fn writable_if(is_writable: bool) -> Permission {
+        if is_writable { Permission::Writable } else { Permission::ReadOnly }
+    }
+}
+
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
     let ns = entry.mtime_ns?;
     let epoch = SystemTime::UNIX_EPOCH;
@@ -47,7 +60,12 @@ pub(super) fn link(entry: &TreeEntry, copy: &Path, path: &Path) -> io::Result<()
 }
 
 /// Creates a sparse file that stands in for one that was not sent. It cannot be read, even after it has been written.
-pub(super) fn create_placeholder(entry: &TreeEntry, bytes: u64, path: &Path, is_writable: bool) -> io::Result<File> {
+pub(super) fn create_placeholder(
+    entry: &TreeEntry,
+    bytes: u64,
+    path: &Path,
+    permission: Permission,
+) -> io::Result<File> {
     let file = File::create_new(path)?;
     // Exceeding the agent's own limit would kill it.
     let bytes_max = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX).min(PLACEHOLDER_BYTES_MAX);
@@ -55,7 +73,7 @@ pub(super) fn create_placeholder(entry: &TreeEntry, bytes: u64, path: &Path, is_
     if let Some(time) = mtime(entry) {
         file.set_modified(time)?;
     }
-    file.set_permissions(Permissions::from_mode(if is_writable { 0o200 } else { 0 }))?;
+    file.set_permissions(Permissions::from_mode(if permission == Permission::Writable { 0o200 } else { 0 }))?;
     Ok(file)
 }
 

@@ -21,6 +21,7 @@ use super::request::{Action, Isolation, Limits};
 use super::scratch::{Scratch, unwritable};
 use super::shared_copies::SharedCopies;
 use super::staging;
+use super::staging::Permission;
 use super::tree::Identity;
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
@@ -146,10 +147,9 @@ impl Workspace {
         let scratch = if is_public { scratch_for_nobody()? } else { Scratch::new(folder)? };
         let path = scratch.base().canonicalize().map_err(unwritable)?;
         let base = tree::open_folder(CWD, &path).map_err(unwritable)?;
-        let is_writable = true;
-        let work = create_folder(&base, WORK, is_writable).map_err(unwritable)?;
+        let work = create_folder(&base, WORK, Permission::Writable).map_err(unwritable)?;
         for name in [HOME, TMP] {
-            create_folder(&base, name, is_writable).map_err(unwritable)?;
+            create_folder(&base, name, Permission::Writable).map_err(unwritable)?;
         }
 
         let readable = readable_paths(sandbox, &access);
@@ -281,7 +281,9 @@ impl Workspace {
         let is_writable = |folder: &str| writable_folders.is_none_or(|folders| folders.contains(folder));
         let folder = self.create_folders(parents(path), is_writable).map_err(unwritable)?;
         let created = match &input.entry.kind {
-            EntryKind::Folder => create_folder(&folder, last_name(path), is_writable(path)).map(drop),
+            EntryKind::Folder => {
+                create_folder(&folder, last_name(path), Permission::writable_if(is_writable(path))).map(drop)
+            }
             EntryKind::Link { target } => symlinkat(target, &folder, last_name(path)).map_err(io::Error::from),
             // Root ignores permissions, but cannot open a link to itself.
             EntryKind::Placeholder { .. } if self.ignores_permissions() => {
@@ -290,7 +292,8 @@ impl Workspace {
             EntryKind::Placeholder { bytes } => {
                 let is_writable = parents(path).all(is_writable);
                 let file =
-                    staging::create_placeholder(&input.entry, *bytes, &incoming, is_writable).map_err(unwritable)?;
+                    staging::create_placeholder(&input.entry, *bytes, &incoming, Permission::writable_if(is_writable))
+                        .map_err(unwritable)?;
                 if is_writable && is_root() {
                     fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
                 }
@@ -346,7 +349,7 @@ impl Workspace {
     ) -> io::Result<OwnedFd> {
         let mut folder = self.work.try_clone()?;
         for path in paths {
-            folder = create_folder(&folder, last_name(path), is_writable(path))?;
+            folder = create_folder(&folder, last_name(path), Permission::writable_if(is_writable(path)))?;
             if self.extensible_inputs.is_some() {
                 folder = self.behind_mount(folder)?;
             }
@@ -483,15 +486,15 @@ fn last_name(path: &str) -> &str {
     path.rsplit_once('/').map_or(path, |(_, name)| name)
 }
 
-/// Opens a directory, which is created if necessary. One that `is_writable` belongs to the tasks' user.
-fn create_folder(parent: &OwnedFd, name: &str, is_writable: bool) -> io::Result<OwnedFd> {
+/// Opens a directory, which is created if necessary. A writable one belongs to the tasks' user.
+fn create_folder(parent: &OwnedFd, name: &str, permission: Permission) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(0o755);
     match mkdirat(parent, name, mode) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
     let folder = tree::open_folder(parent, name)?;
-    if is_writable && is_root() {
+    if permission == Permission::Writable && is_root() {
         fchown(&folder, Some(NOBODY), Some(NOBODY))?;
     }
     Ok(folder)

@@ -3,6 +3,14 @@
 use forge_network::{Connection, ConnectionEnd};
 use forge_protocol::{ChainFault, CloseCode};
 
+/// How far a connection had come when it ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Phase {
+    /// The hub had not welcomed the agent yet.
+    Handshake,
+    Established,
+}
+
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
@@ -39,8 +47,9 @@ impl End {
         !matches!(self, End::Unreached(_) | End::Incompatible(_) | End::Closed { was_up: false, .. })
     }
 
-    /// Classifies how `connection` ended. `was_up` says whether the session had been established.
-    pub(crate) fn of(connection: &impl Connection, was_up: bool) -> End {
+    /// Classifies how `connection` ended.
+    pub(crate) fn of(connection: &impl Connection, phase: Phase) -> End {
+        let was_up = phase == Phase::Established;
         match connection.end() {
             Some(ConnectionEnd::Closed(code, reason)) => match CloseCode::from_number(code) {
                 Some(CloseCode::Removed) => End::Removed(reason),

@@ -7,7 +7,7 @@ mod reports;
 pub(crate) mod salvage;
 mod streams;
 
-pub use end::End;
+pub use end::{End, Phase};
 pub use host::{Host, ShardEvent};
 
 use attachments::Attachments;
@@ -26,7 +26,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::time::Duration;
-use streams::{MessageReader, StreamResult};
+use streams::{AfterWrite, MessageReader, StreamResult};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
@@ -184,12 +184,11 @@ async fn open<'a, C: Connection, H: Host>(
     let time_left = offer.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
     let hello = agent.machine.hello(agent.cpus, Capabilities { time_left, ..offer });
     let opening = Greeting::of_agent().followed_by(&AgentToHub::Hello(hello));
-    let was_up = false;
     let exchange = async {
-        let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, was_up))?;
-        send.write_all(&opening).await.map_err(|_| End::of(connection, was_up))?;
+        let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, Phase::Handshake))?;
+        send.write_all(&opening).await.map_err(|_| End::of(connection, Phase::Handshake))?;
         let mut control = MessageReader::new(recv);
-        let first = control.next_control(connection, was_up).await?;
+        let first = control.next_control(connection, Phase::Handshake).await?;
         Ok((send, control, first))
     };
     let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
@@ -285,7 +284,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                     // session.
                     if is_ready { Err(End::OfferChanged) } else { self.send_control(&AgentToHub::Draining).await }
                 }
-                message = self.control.next_control(self.connection, true) => self.handle_control(message),
+                message = self.control.next_control(self.connection, Phase::Established) => self.handle_control(message),
                 Some(result) = self.tasks.next() => self.handle_tasks(result),
                 event = self.agent.host.next() => self.handle_shard(event).await,
                 stream = self.connection.accept_stream() => match stream {
@@ -333,7 +332,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
 
     /// Classifies how the connection ended. After `Leaving`, any closure counts as clean.
     fn ended(&self) -> End {
-        if matches!(self.leaving, Leaving::Left(_)) { End::Left } else { End::of(self.connection, true) }
+        if matches!(self.leaving, Leaving::Left(_)) { End::Left } else { End::of(self.connection, Phase::Established) }
     }
 
     /// Sends any attachments and control messages that are due, and arms the timer for the next ones.
@@ -464,16 +463,14 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                     },
                     AssignAction::AlreadyRunning => {
                         self.agent.host.renew(assign);
-                        let finish = false;
-                        self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), finish);
+                        self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), AfterWrite::KeepOpen);
                     }
                     AssignAction::SendOutcome => self.send_outcome(lease, send),
                 }
             }
             StreamResult::ReadLog { send, request } => {
                 let part = frame::encode(&AgentToHub::Log(self.agent.host.read_log(request)));
-                let finish = true;
-                self.write(request.lease, send, part, finish);
+                self.write(request.lease, send, part, AfterWrite::Finish);
             }
             StreamResult::RetireWorkers { send, group } => {
                 let exited = self.agent.host.retire_workers(group);
@@ -545,23 +542,21 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     fn write_outcome(&mut self, lease: LeaseId, send: C::Sender) {
         let Some(message) = self.agent.machine.outcome_message(lease) else { return };
         let bytes = frame::encode(&message);
-        let finish = true;
-        self.write(lease, send, bytes, finish);
+        self.write(lease, send, bytes, AfterWrite::Finish);
     }
 
-    /// Writes as much as possible immediately, and the rest in the background. Then ends the stream if `finish` is set,
-    /// and otherwise keeps it for the attempt's outcome.
-    fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, finish: bool) {
+    /// Writes as much as possible immediately, and the rest in the background.
+    fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, after: AfterWrite) {
         let written = match send.write(&bytes).now_or_never() {
             Some(Ok(count)) => count,
             // The stream has been stopped or lost, which its reading half or the control stream reports.
             Some(Err(_)) => return,
             None => 0,
         };
-        if written == bytes.len() && finish {
+        if written == bytes.len() && after == AfterWrite::Finish {
             send.finish();
         } else {
-            self.tasks.push(streams::write(lease, send, bytes, written, finish).boxed());
+            self.tasks.push(streams::write(lease, send, bytes, written, after).boxed());
         }
     }
 

@@ -1,11 +1,20 @@
 //! Per-stream reads and writes, which the session polls concurrently with its other events.
 
+use super::Phase;
 use super::end::End;
 use forge_event::{Digest, LeaseId};
 use forge_network::{Connection, StreamReceiver, StreamSender};
 use forge_protocol::log::LogRequest;
 use forge_protocol::message::{Assign, WorkerGroup};
 use forge_protocol::{AgentToHub, Assembler, FrameError, HubToAgent, frame};
+
+/// What becomes of an attempt's stream once some bytes have been written to it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum AfterWrite {
+    Finish,
+    /// The attempt's outcome will follow.
+    KeepOpen,
+}
 
 /// The outcome of an operation on a stream.
 pub(crate) enum StreamResult<C: Connection> {
@@ -72,10 +81,10 @@ pub(crate) async fn write<C: Connection>(
     mut send: C::Sender,
     bytes: Vec<u8>,
     from: usize,
-    finish: bool,
+    after: AfterWrite,
 ) -> StreamResult<C> {
     match send.write_all(&bytes[from..]).await {
-        Ok(()) if !finish => return StreamResult::Written { lease, send },
+        Ok(()) if after == AfterWrite::KeepOpen => return StreamResult::Written { lease, send },
         Ok(()) => send.finish(),
         // If the hub stopped the stream, the reading half reports it.
         Err(_) => {}
@@ -121,10 +130,10 @@ impl<R: StreamReceiver> MessageReader<R> {
     }
 
     /// Like [`MessageReader::next`], but for the control stream, whose closure ends the session.
-    pub(crate) async fn next_control(&mut self, connection: &impl Connection, was_up: bool) -> Result<HubToAgent, End> {
+    pub(crate) async fn next_control(&mut self, connection: &impl Connection, phase: Phase) -> Result<HubToAgent, End> {
         match self.next().await {
             Ok(Some(message)) => Ok(message),
-            Ok(None) => Err(End::of(connection, was_up)),
+            Ok(None) => Err(End::of(connection, phase)),
             Err(error) => Err(End::Protocol(error.to_string())),
         }
     }

@@ -11,7 +11,7 @@ mod shortages;
 #[cfg(test)]
 mod tests;
 
-use crate::attempt::{AgentHost, Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
+use crate::attempt::{AgentHost, Attempt, Placement, REPORTED_AGE_MIN, Shutdown, Trigger};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;
@@ -258,8 +258,7 @@ impl Work {
     /// Starts no more tasks, and hands back those that are waiting.
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();
-        let is_signalled = false;
-        self.shutdown.begin(std::time::Instant::now(), None, is_signalled);
+        self.shutdown.begin(std::time::Instant::now(), None, Trigger::Other);
         // End the idle workers now, because a drain that reaches its deadline leaves no time to do so afterwards. That
         // goes on in the background although the future is dropped.
         drop(self.retire_workers(None));

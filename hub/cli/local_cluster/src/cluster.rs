@@ -91,6 +91,13 @@ pub struct AgentOptions {
     pub identity: Option<AgentIdentity>,
 }
 
+impl AgentOptions {
+    /// Returns the options of an ordinary agent, which runs only the built-in kinds.
+    fn honest(cpus: u32) -> AgentOptions {
+        AgentOptions { cpus, is_anchor: false, is_dishonest: false, runs_commands: false, identity: None }
+    }
+}
+
 /// The names under which an agent appears.
 #[derive(Clone, Copy, Debug)]
 pub struct AgentIdentity {
@@ -336,8 +343,7 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an agent does not connect.
     pub async fn start_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
-        let runs_commands = false;
-        self.start_several(count, cpus, runs_commands).await
+        self.start_several(count, AgentOptions::honest(cpus)).await
     }
 
     /// Like [`LocalCluster::start_agents`], with the consent of both sides to run the default project's commands.
@@ -345,17 +351,15 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an agent does not connect.
     pub async fn start_command_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
-        let runs_commands = true;
-        self.start_several(count, cpus, runs_commands).await
+        self.start_several(count, AgentOptions { runs_commands: true, ..AgentOptions::honest(cpus) }).await
     }
 
-    /// Starts `count` honest agents, and returns their IDs. The cluster's first agent is an anchor.
-    async fn start_several(&mut self, count: usize, cpus: u32, runs_commands: bool) -> Result<Vec<String>> {
+    /// Starts `count` agents, and returns their IDs. The cluster's first agent is an anchor.
+    async fn start_several(&mut self, count: usize, options: AgentOptions) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for _ in 0..count {
             let is_anchor = self.agents.is_empty();
-            let options = AgentOptions { cpus, is_anchor, is_dishonest: false, runs_commands, identity: None };
-            started.push(self.start_agent(options).await?);
+            started.push(self.start_agent(AgentOptions { is_anchor, ..options }).await?);
         }
         Ok(started)
     }

@@ -191,13 +191,14 @@ fn run_agent(global: &Global, options: Options) -> CommandResult {
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
     let is_ephemeral = options.ephemeral || location::is_batch_allocation();
     let needs_owner = options.commands.in_place && options.commands.pool_user.is_none();
-    let claim = |chosen| agent::data_directory(chosen, is_ephemeral, lifecycle.token.as_ref());
+    let lifetime = if is_ephemeral { agent::Lifetime::Ephemeral } else { agent::Lifetime::Persistent };
+    let lock = |chosen| agent::data_directory(chosen, lifetime, lifecycle.token.as_ref());
     let (mut config, mut data) = if let Some(chosen) = options.data.clone() {
         // Check the options before claiming the directory, so that an invalid command leaves it untouched.
         let config = configure(options, &chosen)?;
-        (config, claim(Some(chosen))?)
+        (config, lock(Some(chosen))?)
     } else {
-        let data = claim(None)?;
+        let data = lock(None)?;
         (configure(options, data.path())?, data)
     };
     config.is_ephemeral = data.is_ephemeral();

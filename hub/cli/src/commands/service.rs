@@ -116,10 +116,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     let data = match chosen_data {
         // When reinstalling, the running service holds the lock on this directory, so use it without trying to lock it.
         Some(chosen_data) if Some(&chosen_data) == installed_data.as_ref() && chosen_data.exists() => chosen_data,
-        chosen_data => {
-            let is_ephemeral = false;
-            agent::data_directory(chosen_data, is_ephemeral, token)?.path().to_owned()
-        }
+        chosen_data => agent::data_directory(chosen_data, agent::Lifetime::Persistent, token)?.path().to_owned(),
     };
     if let Some(token) = token
         && let Ok(stored) = Stored::load(&data)

@@ -32,6 +32,13 @@ SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP
 The agent needs outbound HTTPS to the hub (port 7400), and honours HTTPS_PROXY. It also uses
 UDP port 7401 where that is open, and a tunnel over HTTPS where it is not.";
 
+/// Whether an agent keeps its identity and its cache from one run to the next.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lifetime {
+    Persistent,
+    Ephemeral,
+}
+
 /// How an agent enrols and when it exits.
 #[derive(Args, Clone)]
 pub struct Lifecycle {
@@ -263,7 +270,8 @@ impl Commands {
 ///
 /// # Errors
 /// Fails if the directory is in use or cannot be created, or if there is neither a token nor an enrolled agent.
-pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option<&Token>) -> Result<DataDir, Failure> {
+pub fn data_directory(chosen: Option<PathBuf>, lifetime: Lifetime, token: Option<&Token>) -> Result<DataDir, Failure> {
+    let is_ephemeral = lifetime == Lifetime::Ephemeral;
     let claimed = match (chosen, token) {
         (Some(chosen), Some(_)) => DataDir::open(&chosen),
         (None, Some(_)) if is_ephemeral => DataDir::ephemeral(&location::scratch_root()),

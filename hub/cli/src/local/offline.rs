@@ -13,6 +13,13 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+/// Whether the report of an audit has every job's result.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Results {
+    Keep,
+    Discard,
+}
+
 /// What the auditor knows about the log from another source than the export.
 pub enum Expected {
     Head(Digest),
@@ -152,22 +159,20 @@ fn not_checked(report: &Report) -> Vec<String> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, expected: Option<&Expected>, until: Option<EventIndex>) -> Result<Report, Failure> {
-    let keep_results = false;
-    check_all(&[file.to_owned()], expected, until, keep_results)
+    check_all(&[file.to_owned()], expected, until, Results::Discard)
 }
 
-/// Like [`check`], for consecutive exports. With `keep_results`, the report keeps every job's
-/// result.
+/// Like [`check`], for consecutive exports.
 fn check_all(
     files: &[PathBuf],
     expected: Option<&Expected>,
     until: Option<EventIndex>,
-    keep_results: bool,
+    results: Results,
 ) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
     let head = expected.map(Expected::head);
     let mut verifier = Verifier::new(&Registry, options, head);
-    if keep_results {
+    if results == Results::Keep {
         verifier.keep_results();
     }
     for file in files {
@@ -240,7 +245,8 @@ pub fn run(
     until: Option<EventIndex>,
     show_results: bool,
 ) -> CommandResult {
-    let report = check_all(files, expected, until, show_results)?;
+    let results = if show_results { Results::Keep } else { Results::Discard };
+    let report = check_all(files, expected, until, results)?;
     if let Some(until) = until
         && until.0 < report.start.events
     {

@@ -6,7 +6,7 @@ pub mod bucket;
 mod digests;
 pub mod url;
 
-use crate::session::Session;
+use crate::session::{ExistingBlobs, Session};
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output;
 use crate::terminal::progress::Progress;
@@ -138,8 +138,7 @@ impl RemoteFile {
         if let (Some(digests), Some(version)) = (Digests::of_user(), &self.version) {
             digests.remember(version, blob);
         }
-        let claim = true;
-        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest], claim).await?.is_empty() {
+        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest], ExistingBlobs::Pin).await?.is_empty() {
             session.client.put_file(blob.digest, &path, Keep::WithJobs, sent).await?;
         }
         Ok(blob)
@@ -172,8 +171,7 @@ pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Re
     // Each file's blob, if the local cache knows it. The others are filled in as they are copied.
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
     let remembered = Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest));
-    let claim = true;
-    let missing = session.missing_blobs(&remembered, claim).await?;
+    let missing = session.missing_blobs(&remembered, ExistingBlobs::Pin).await?;
     let indices_to_copy = Vec::from_iter(
         (0..files.len()).filter(|index| blobs[*index].is_none_or(|blob| missing.contains(&blob.digest))),
     );

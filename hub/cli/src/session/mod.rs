@@ -18,6 +18,14 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// What a question about blobs does to those that the project has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ExistingBlobs {
+    /// They are kept for the next job, so that they need not be uploaded.
+    Pin,
+    LeaveAlone,
+}
+
 /// What a command needs to talk to a hub.
 pub struct Session {
     pub client: Client,
@@ -80,12 +88,18 @@ impl Session {
         user.id.parse().map_err(|_| anyhow::anyhow!("the hub has sent an invalid user ID").into())
     }
 
-    /// Returns those of the blobs that the project does not have. With `claim`, the others are kept for the next job.
-    pub async fn missing_blobs(&self, digests: &[Digest], claim: bool) -> Result<BTreeSet<Digest>, Failure> {
+    /// Returns those of the blobs that the project does not have.
+    pub async fn missing_blobs(
+        &self,
+        digests: &[Digest],
+        existing: ExistingBlobs,
+    ) -> Result<BTreeSet<Digest>, Failure> {
         let mut missing = BTreeSet::new();
         for digests in digests.chunks(DIGESTS_MAX) {
-            let request =
-                Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec(), claim: Some(claim) });
+            let request = Request::post(
+                "/v1/blobs/exists",
+                &ExistsRequest { digests: digests.to_vec(), claim: Some(existing == ExistingBlobs::Pin) },
+            );
             let response: MissingBlobs = self.client.json(request).await?;
             missing.extend(response.missing.iter().flat_map(|digest| digest.parse::<Digest>()));
         }

@@ -5,7 +5,7 @@
 
 use crate::job::Job;
 use crate::readable::shell_word;
-use crate::task::Cause;
+use crate::task::{Cause, TaskScope};
 use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
 use forge_event::{
@@ -84,7 +84,8 @@ impl Suggestion {
     }
 
     /// Suggests retrying a job with higher limits. With `failed_only`, the tasks that succeeded do not run again.
-    pub fn retry(change: &str, id: &str, failed_only: bool, limits: Vec<RaisedLimit>) -> Suggestion {
+    pub fn retry(change: &str, id: &str, scope: TaskScope, limits: Vec<RaisedLimit>) -> Suggestion {
+        let failed_only = scope == TaskScope::FailedOnly;
         let options = limits.iter().map(|limit| match limit {
             RaisedLimit::DeadlineMs(ms) => ("deadline", duration::show(DurationMs(*ms))),
             RaisedLimit::MaxCredits(credits) => ("max_credits", credits.clone()),
@@ -150,7 +151,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
         if job.has_added_tasks {
             row!("{change}; tasks were added to this job, so that takes a new one")
         } else {
-            Suggestion::retry(change, &id.to_string(), job.has_succeeded_tasks, limits)
+            Suggestion::retry(change, &id.to_string(), TaskScope::failed_only_if(job.has_succeeded_tasks), limits)
         }
     };
     let retry = |change| retry_with(change, Vec::new());

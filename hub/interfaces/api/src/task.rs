@@ -24,6 +24,20 @@ use utoipa::ToSchema;
 const DETAIL_BYTES_MAX: usize = 3 * PATH_BYTES_MAX;
 /// Maximum number of outputs per task in a task list. This many are stored inline, so listing them reads no blob.
 pub const LISTED_OUTPUTS_MAX: usize = Outputs::INLINE_MAX;
+
+/// Which of a job's tasks a listing or a retry covers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TaskScope {
+    All,
+    FailedOnly,
+}
+
+impl TaskScope {
+    /// Returns the scope that an option such as `--failed` asks for.
+    pub fn failed_only_if(is_set: bool) -> TaskScope {
+        if is_set { TaskScope::FailedOnly } else { TaskScope::All }
+    }
+}
 /// The signals that have the same number on every Unix.
 const SIGNALS: [(u8, &str); 10] = [
     (1, "SIGHUP"),

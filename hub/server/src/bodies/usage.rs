@@ -4,7 +4,7 @@ use forge_api::usage::{AgentUsage, NO_USER, ProjectUsage, UserUsage, WaitingJobs
 use forge_event::{AgentId, JobId, ProjectId, Resources, TrustLevel, UserId};
 use forge_projections::World;
 use forge_projections::agents::AgentState;
-use forge_projections::explain::{Explainer, Reason, Supplies};
+use forge_projections::explain::{Audience, Explainer, Reason, Supplies};
 use forge_projections::jobs::Job;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -188,7 +188,6 @@ impl UsageBuilder<'_> {
         for ((owner, reason, _), jobs) in waiting_sets.into_iter().take(WAITING_MAX) {
             let (id, oldest) = jobs[0];
             let user = &self.users[&owner];
-            let sees_agents = false;
             self.body.waiting.push(WaitingJobs {
                 job: id.to_string(),
                 name: oldest.submitted.name.clone(),
@@ -198,7 +197,7 @@ impl UsageBuilder<'_> {
                 job_count: jobs.len() as u64,
                 queued: jobs.iter().map(|(_, job)| job.queued_count()).fold(0, u64::saturating_add),
                 reason,
-                headline: Explainer(world).job(id, sees_agents).expect("the job is in the state").headline,
+                headline: Explainer(world).job(id, Audience::Client).expect("the job is in the state").headline,
             });
         }
     }

@@ -6,7 +6,7 @@ use super::listener::close;
 use crate::bodies;
 use crate::handle::Hub;
 use forge_api::agent::AgentStatus;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 use forge_protocol::CloseCode;
 use quinn::Connection;
 use serde_json::json;
@@ -32,11 +32,10 @@ async fn send_status(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Resu
     let body = hub.read(|world| {
         let record = world.agents.get(agent)?;
         let owner = world.agents.provider(record.provider);
-        let sees_agents = false;
         Some(json!(AgentStatus {
             agent: bodies::agent(agent, record, world),
             earnings: owner.map(|owner| bodies::provider(record.provider, &owner.name, world)),
-            explanation: Explainer(world).agent(agent, sees_agents).map(bodies::explanation),
+            explanation: Explainer(world).agent(agent, Audience::Client).map(bodies::explanation),
         }))
     });
     let body = body.ok_or(CloseCode::Unknown)?;

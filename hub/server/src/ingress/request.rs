@@ -23,6 +23,7 @@ use forge_api::{Code, Problem, fields, fingerprint, key};
 use forge_event::{
     Credential, Digest, Event, EventIndex, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
 };
+use forge_projections::explain::Audience;
 use forge_projections::tenants::Key;
 use forge_projections::{Committed, Rejection, World};
 use serde::Serialize;
@@ -288,6 +289,11 @@ impl ApiRequest {
     /// they could collude with them.
     pub fn may_see_agents(&self) -> bool {
         self.may(Permission::ReadVerification)
+    }
+
+    /// Returns who explanations and attempts are being shown to.
+    pub fn audience(&self) -> Audience {
+        if self.may_see_agents() { Audience::Operator } else { Audience::Client }
     }
 
     /// Returns the state to read from: the current one, or the past state selected by `at`.

@@ -11,7 +11,7 @@ use forge_api::task::TaskState;
 use forge_event::{AgentId, ShardId, ShardIndex, Timestamp};
 use forge_projections::World;
 use forge_projections::agents::Pool;
-use forge_projections::explain::{Explainer, reuse};
+use forge_projections::explain::{Audience, Explainer, reuse};
 
 /// Number of a task's latest attempts that are listed.
 const ATTEMPTS_MAX: usize = 10;
@@ -24,13 +24,13 @@ pub fn job(
     job: FoundJob<'_>,
     shard: Option<ShardIndex>,
     now: Timestamp,
-    sees_agents: bool,
+    audience: Audience,
     sees_pool: impl Fn(&Pool) -> bool,
 ) -> Result<Explanation, Problem> {
     let FoundJob { id, record, world, hub, .. } = job;
     let (subject, found) = match shard {
-        Some(shard) => (format!("shard {id}.{shard}"), Explainer(world).shard(ShardId { job: id, shard }, sees_agents)),
-        None => (format!("job {id}"), Explainer(world).job(id, sees_agents)),
+        Some(shard) => (format!("shard {id}.{shard}"), Explainer(world).shard(ShardId { job: id, shard }, audience)),
+        None => (format!("job {id}"), Explainer(world).job(id, audience)),
     };
     let mut explanation = bodies::explanation(found.ok_or_else(|| Problem::not_found(subject))?);
     if world.is_unlimited(record.project()) {
@@ -57,8 +57,7 @@ pub async fn add_task(
     let table = TaskTable::of(job)?;
     let task = table.query(requester, move |rows| rows.task(&rows.entry(number)?, 0)).await?;
     if task.has_history() {
-        let sees_spot_checks = false;
-        let mut attempts = shards::one(requester, history, job, number, sees_spot_checks).await?.attempts;
+        let mut attempts = shards::one(requester, history, job, number, Audience::Client).await?.attempts;
         explanation.attempts = attempts.split_off(attempts.len().saturating_sub(ATTEMPTS_MAX));
     }
     if task.finished_at.is_some() {
@@ -74,6 +73,6 @@ pub async fn add_task(
 }
 
 /// Explains why an agent is or is not receiving work.
-pub fn agent(world: &World, id: AgentId, sees_agents: bool) -> Option<Explanation> {
-    Explainer(world).agent(id, sees_agents).map(bodies::explanation)
+pub fn agent(world: &World, id: AgentId, audience: Audience) -> Option<Explanation> {
+    Explainer(world).agent(id, audience).map(bodies::explanation)
 }

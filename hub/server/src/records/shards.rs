@@ -12,6 +12,7 @@ use forge_api::page::Page;
 use forge_api::running::RunningShards;
 use forge_api::shard::{Shard, ShardState};
 use forge_event::{Run, ShardId, ShardIndex};
+use forge_projections::explain::Audience;
 use forge_projections::jobs::JobState;
 use forge_projections::scheduler;
 
@@ -24,7 +25,7 @@ pub struct Listing {
     pub states: Option<Vec<ShardState>>,
     /// Whether to leave out the shards that have had no attempt.
     pub only_begun: bool,
-    pub sees_spot_checks: bool,
+    pub audience: Audience,
 }
 
 impl Listing {
@@ -35,7 +36,7 @@ impl Listing {
         history: &History,
         job: &JobSnapshot,
     ) -> Result<Page<Shard>, Problem> {
-        let Listing { paging, states, only_begun, sees_spot_checks } = self;
+        let Listing { paging, states, only_begun, audience } = self;
         let shard_count = job.get().record.shard_count;
         let as_of_index = job.get().index().0;
         // Without a filter, one extra shard is enough to tell whether there is a next page.
@@ -46,7 +47,7 @@ impl Listing {
             return Ok(Page { data: Vec::new(), next_page_token: None, as_of_index });
         }
         let window = Run { first: (first - 1) as ShardIndex, last: (last - 1) as ShardIndex };
-        query(requester, history, job, window, sees_spot_checks, move |read_shard| {
+        query(requester, history, job, window, audience, move |read_shard| {
             let mut found = Vec::new();
             for number in paging.in_order(window.first..=window.last) {
                 let shard = read_shard(number)?;
@@ -77,10 +78,10 @@ pub async fn one(
     history: &History,
     job: &JobSnapshot,
     number: ShardIndex,
-    sees_spot_checks: bool,
+    audience: Audience,
 ) -> Result<Shard, Problem> {
     let window = Run { first: number, last: number };
-    query(requester, history, job, window, sees_spot_checks, move |read_shard| read_shard(number)).await
+    query(requester, history, job, window, audience, move |read_shard| read_shard(number)).await
 }
 
 type ReadShard<'a> = &'a dyn Fn(ShardIndex) -> Result<Shard, Problem>;
@@ -91,7 +92,7 @@ async fn query<T: Send + 'static>(
     history: &History,
     snapshot: &JobSnapshot,
     window: Run,
-    sees_spot_checks: bool,
+    audience: Audience,
     answer: impl FnOnce(ReadShard<'_>) -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
     let snapshot = snapshot.clone();
@@ -101,9 +102,14 @@ async fn query<T: Send + 'static>(
             let running = job.running_shards();
             let scanned = job.hub.retired().scan(|store| {
                 let attempts = TaskAttempts::new(job, store, window);
-                let is_complete = true;
                 Ok(answer(&|task| {
-                    describe(job, task, &running, attempts.of(task).map_err(unreadable)?, is_complete, sees_spot_checks)
+                    describe(
+                        job,
+                        task,
+                        &running,
+                        KnownAttempts { attempts: attempts.of(task).map_err(unreadable)?, is_complete: true },
+                        audience,
+                    )
                 }))
             });
             scanned.map_err(unreadable)?
@@ -116,13 +122,21 @@ async fn query<T: Send + 'static>(
         let running = job.running_shards();
         let trust = job.world.verification.trust();
         answer(&|number| {
-            describe(job, number, &running, logged.of(number, trust), logged.is_complete, sees_spot_checks)
+            let known = KnownAttempts { attempts: logged.of(number, trust), is_complete: logged.is_complete };
+            describe(job, number, &running, known, audience)
         })
     })
     .await
 }
 
-/// Builds a shard's status. Spot checks of an active built-in job are hidden unless `sees_spot_checks` is set.
+/// The attempts at a shard, as far as they are known.
+struct KnownAttempts {
+    attempts: Vec<Attempt>,
+    /// `false` if earlier attempts are in a part of the log that is gone.
+    is_complete: bool,
+}
+
+/// Builds a shard's status. Spot checks of an active built-in job are hidden from a client.
 ///
 /// # Errors
 /// 404 if the shard has not been planned.
@@ -130,13 +144,12 @@ fn describe(
     found: FoundJob<'_>,
     number: ShardIndex,
     running: &RunningShards,
-    mut attempts: Vec<Attempt>,
-    is_complete: bool,
-    sees_spot_checks: bool,
+    KnownAttempts { mut attempts, is_complete }: KnownAttempts,
+    audience: Audience,
 ) -> Result<Shard, Problem> {
     let FoundJob { record: job, world, .. } = found;
     let id = ShardId { job: found.id, shard: number };
-    let sees_spot_checks = sees_spot_checks || job.has_tasks();
+    let sees_spot_checks = audience.sees_agents() || job.has_tasks();
     attempts.retain(|attempt| sees_spot_checks || job.ended.is_some() || !attempt.is_spot_check());
     let planned = job.stage_or_first(id.shard).ok_or_else(|| Problem::not_found(format!("shard {id}")))?.planned;
     // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original

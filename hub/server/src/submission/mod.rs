@@ -56,10 +56,8 @@ struct Draft {
 /// # Errors
 /// 429.
 pub fn check_limits(requester: &Requester, project: ProjectId) -> Result<(), Problem> {
-    let accumulator_bytes = 0;
-    let may_wait = true;
     let user = requester.user;
-    Ok(requester.hub.read(|world| rules::check_project_limits(world, project, user, accumulator_bytes, may_wait))?)
+    Ok(requester.hub.read(|world| rules::check_job_count(world, project, user))?)
 }
 
 impl Submitter<'_> {

@@ -21,6 +21,14 @@ const SYMMETRIC_BUFFER_BYTES: u64 = 64 << 20;
 const TILE_BYTES: u64 = 256;
 const OUTPUT: MemoryCause = MemoryCause { pointer: "/spec/A", fix: "split the matrices across several jobs" };
 
+/// What a matrix has to the right of the tiles that were computed for it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum UpperTriangle {
+    /// The matrix is symmetric.
+    Mirrored,
+    Zero,
+}
+
 /// A row of tiles.
 pub struct Band {
     pub height: u64,
@@ -48,11 +56,12 @@ pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs
             (0..tile_count).zip(&mut tiles).map(|(tile_column, blob)| (blob, grid.tile(band, tile_column).cols));
         bands.push(Band { height: matrices * rows, tiles: band_tiles.collect() });
     }
-    store(grid.product.dtype, shape, grid.product.shape()[2], &bands, grid.lower_only, blobs)
+    let upper = if grid.lower_only { UpperTriangle::Mirrored } else { UpperTriangle::Zero };
+    store(grid.product.dtype, shape, grid.product.shape()[2], &bands, upper, blobs)
 }
 
 /// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size. What lies to the right of
-/// a band's tiles is mirrored from below the diagonal if `is_symmetric`, and zero otherwise.
+/// a band's tiles is filled as `upper` says.
 ///
 /// Rows that exceed the buffer are copied piece by piece, without mirroring. That is safe because the limits on tiles
 /// keep the rows of a square output within the buffer.
@@ -64,13 +73,13 @@ pub fn store(
     shape: &[u64],
     cols: u64,
     bands: &[Band],
-    is_symmetric: bool,
+    upper: UpperTriangle,
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
     let entry_bytes = dtype.bytes();
     let header = Header::c_order(dtype, shape);
     let row_bytes = cols * entry_bytes;
-    let buffer_bytes = if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES };
+    let buffer_bytes = if upper == UpperTriangle::Mirrored { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES };
     let tile_count: u64 = bands.iter().map(|band| band.tiles.len() as u64).sum();
     blobs.reserve(2 * buffer_bytes.min(header.file_bytes()) + TILE_BYTES * tile_count, OUTPUT)?;
     if row_bytes > buffer_bytes {
@@ -100,7 +109,7 @@ pub fn store(
         let rows = top + rows.start..top + rows.end;
         let filled_cols = band.tiles.last().map_or(0, |(_, cols)| cols.end);
         match dtype {
-            _ if !is_symmetric => {}
+            _ if upper == UpperTriangle::Zero => {}
             Dtype::F32 => mirror::<4>(bands, rows, filled_cols, out.as_chunks_mut().0, blobs)?,
             Dtype::F64 => mirror::<8>(bands, rows, filled_cols, out.as_chunks_mut().0, blobs)?,
         }

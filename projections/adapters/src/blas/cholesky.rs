@@ -169,6 +169,12 @@ pub fn factor(
         tiles: (0..=row).map(|col| (tiles.get(row, col), last_stage.range(col))).collect(),
     };
     let bands: Vec<Band> = (0..last_stage.tiles_across()).map(band).collect();
-    let is_symmetric = false;
-    assemble::store(last_stage.dtype, &[last_stage.order; 2], last_stage.order, &bands, is_symmetric, blobs)
+    assemble::store(
+        last_stage.dtype,
+        &[last_stage.order; 2],
+        last_stage.order,
+        &bands,
+        assemble::UpperTriangle::Zero,
+        blobs,
+    )
 }

@@ -29,6 +29,13 @@ pub const SHARDS_MAX: u64 = 1 << 16;
 /// Maximum size of the records of groups, over all shards. A job with many groups therefore has few shards.
 const RECORDS_BYTES_MAX: u64 = 2 << 30;
 
+/// How much of the file of tracks has been parsed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Extent {
+    WholeFile,
+    StartOfFile,
+}
+
 // The cost model, measured on one CPU with AVX-512.
 /// Time to parse one byte of the track or exposure file.
 const BYTE_NS: u64 = 30;
@@ -53,7 +60,7 @@ pub fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>
     memory::reserve_inputs(spec, blobs).map_err(to_spec_faults)?;
     let parsed = inputs::check(&Files::of(spec), blobs)?;
     let is_whole = blobs.bytes(&spec.tracks).map_err(to_spec_faults)? <= HUB_BYTES_MAX;
-    check_limits(spec, &parsed, is_whole)?;
+    check_limits(spec, &parsed, if is_whole { Extent::WholeFile } else { Extent::StartOfFile })?;
     reserve_document(spec, &parsed, blobs).map_err(to_spec_faults)
 }
 
@@ -68,9 +75,10 @@ fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(
     memory::reserve_document(spec, tracks_min(spec, parsed) * spec.cells_per_track(), parsed, blobs)
 }
 
-/// Checks the limits that depend on the tracks. Unless `is_whole`, `parsed` describes the start of the file, so only
+/// Checks the limits that depend on the tracks. If `parsed` describes just the start of the file, only
 /// violations that the remaining tracks cannot fix are reported.
-fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<SpecFault>> {
+fn check_limits(spec: &Spec, parsed: &Parsed, extent: Extent) -> Result<(), Vec<SpecFault>> {
+    let is_whole = extent == Extent::WholeFile;
     let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
     let track_count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
     let mut faults = Faults::default();
@@ -144,8 +152,7 @@ pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn 
 
 /// Plans the stage that computes the event loss table, unless the tracks exceed a limit.
 fn events(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let is_whole = true;
-    check_limits(spec, &parsed, is_whole).map_err(|faults| {
+    check_limits(spec, &parsed, Extent::WholeFile).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
         Fault::new(*code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;

@@ -25,7 +25,7 @@ use forge_event::{
     Verify, codec,
 };
 use forge_projections::adapter::Reducer;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 use forge_projections::replay::{Options, verify};
 use forge_projections::scheduler::ShardState;
 use forge_projections::{RecordedBatch, World, leader_started};
@@ -363,7 +363,7 @@ impl Driver {
         for (id, _) in world.agents.iter() {
             let live = world.scheduler.leases().of(id).iter().map(|grant| grant.shards.count()).sum::<u64>();
             assert_eq!(u64::from(world.scheduler.workers()[id].leases), live, "lease count of {id}");
-            assert!(Explainer(world).agent(id, true).is_some());
+            assert!(Explainer(world).agent(id, Audience::Operator).is_some());
         }
         for (id, _) in world.tenants.projects() {
             let jobs = world.jobs.iter().filter(|(_, j)| j.project() == id).map(|(job, _)| job);

@@ -9,7 +9,7 @@ use forge_event::{
     TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
 };
 use forge_projections::aggregation::SIGNATURE_WAIT;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 use forge_projections::jobs::JobState;
 use forge_projections::ledger::Account;
 
@@ -111,7 +111,7 @@ impl Fixture {
     }
 
     fn headline(&self, job: JobId) -> String {
-        Explainer(&self.hub.leader.world).job(job, false).unwrap().headline
+        Explainer(&self.hub.leader.world).job(job, Audience::Client).unwrap().headline
     }
 }
 

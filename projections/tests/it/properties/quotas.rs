@@ -7,8 +7,8 @@ use forge_event::{
     JobId, JobSubmitted, LeaseId, NodeId, ProjectId, Quota, QuotaSet, Runs, ShardId, ShardIndex, ShardReportedFailed,
 };
 use forge_projections::Rejection;
-use forge_projections::explain::Explainer;
 use forge_projections::explain::Reason;
+use forge_projections::explain::{Audience, Explainer};
 use forge_projections::rules::{REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN};
 
 /// Returns a hub with a project, a submitted job of `shards` shards, and an agent that has not joined yet.
@@ -50,7 +50,7 @@ fn shard_quota_limits_started_shards() {
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     assert_eq!(hub.leases(agent).len(), 3);
-    let why = Explainer(&hub.leader.world).shard(ShardId { job, shard: 3 }, false).unwrap();
+    let why = Explainer(&hub.leader.world).shard(ShardId { job, shard: 3 }, Audience::Client).unwrap();
     assert_eq!(why.reason, Reason::ProjectLimit);
     assert_eq!(
         why.suggestions,
@@ -305,7 +305,7 @@ fn daily_credit_quota_is_enforced() {
     let first = submit(&mut hub, false);
     let second = submit(&mut hub, true);
     assert_eq!((is_admitted(&hub, first), is_admitted(&hub, second)), (true, false));
-    let why = Explainer(&hub.leader.world).job(second, false).unwrap();
+    let why = Explainer(&hub.leader.world).job(second, Audience::Client).unwrap();
     assert_eq!(why.reason, Reason::WaitingForCredits);
     assert!(why.headline.contains("may spend only 1.000000 more today"), "{}", why.headline);
     assert_eq!(why.cost.and_then(|cost| cost.max), Some(Credits(2_000_000)));
@@ -340,7 +340,10 @@ fn job_waits_for_the_credits_of_a_quota_unless_it_could_never_fit() {
             job
         });
         assert_eq!(hub.leader.world.jobs[too_large].error.as_ref().unwrap().code(), FailureCode::QuotaExceeded);
-        assert_eq!(Explainer(&hub.leader.world).job(second, false).unwrap().reason, Reason::WaitingForCredits);
+        assert_eq!(
+            Explainer(&hub.leader.world).job(second, Audience::Client).unwrap().reason,
+            Reason::WaitingForCredits
+        );
         hub.batch(vec![hub.api_fact(JobCancelRequested { job: first, reason: None })]).unwrap();
         assert!(hub.leader.world.jobs[second].funding.is_some(), "{quota:?}");
 

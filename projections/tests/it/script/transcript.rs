@@ -5,7 +5,7 @@ use crate::harness::fake::TASKS;
 use forge_event::{Abandonment, Credits, Digest, ShardId, unit};
 use forge_projections::RowOutcome;
 use forge_projections::adapter::TaskAdapter;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Audience, Explainer};
 use forge_projections::export::Exported;
 use serde_json::Value;
 
@@ -214,7 +214,8 @@ impl Runner {
                 format!("the state takes less than {} KiB", (bytes / 1024 + 1).next_power_of_two())
             }
             ["cost", "of", name] => {
-                let cost = Explainer(world).job(self.jobs[name], false).and_then(|explanation| explanation.cost);
+                let cost =
+                    Explainer(world).job(self.jobs[name], Audience::Client).and_then(|explanation| explanation.cost);
                 let cost = cost.expect("the job should be planned");
                 let max = cost.max.map_or("no maximum".into(), |max| format!("at most {max}"));
                 format!("{name}: {} credits for the stages planned so far, {max}", cost.planned)
@@ -245,11 +246,11 @@ impl Runner {
         let world = &self.hub.leader.world;
         let (name, shard) = what.split_once('/').map_or((what, None), |(name, shard)| (name, Some(shard)));
         let explained = match (self.jobs.get(name), shard) {
-            (Some(job), None) => Explainer(world).job(*job, true),
+            (Some(job), None) => Explainer(world).job(*job, Audience::Operator),
             (Some(job), Some(shard)) => {
-                Explainer(world).shard(ShardId { job: *job, shard: shard.parse().unwrap() }, true)
+                Explainer(world).shard(ShardId { job: *job, shard: shard.parse().unwrap() }, Audience::Operator)
             }
-            (None, _) => Explainer(world).agent(self.agents[name], true),
+            (None, _) => Explainer(world).agent(self.agents[name], Audience::Operator),
         };
         let e = explained.unwrap_or_else(|| panic!("`{what}` does not exist"));
 

@@ -4,7 +4,7 @@ use super::CPUS;
 use super::engine::{Engine, Machine};
 use forge_event::{AgentId, JobId, ShardId, ShardIndex};
 use forge_projections::World;
-use forge_projections::explain::{Explainer, Reason};
+use forge_projections::explain::{Audience, Explainer, Reason};
 use std::collections::BTreeSet;
 
 /// Checks that there is runnable work for all of an engine's pending machines, one of which has just been started.
@@ -49,8 +49,9 @@ pub fn assert_no_task_outlasts_twice(
 pub fn assert_outlasting_tasks_wait(world: &World, engine: &Engine, job: JobId, task_count: u64) {
     assert_eq!(world.jobs[job].queued_count(), task_count, "tasks that cannot finish are not waiting");
     assert_eq!(engine.machines.len(), 0, "machines run for tasks that cannot finish");
-    let of_tasks = (0..task_count as ShardIndex).map(|shard| Explainer(world).shard(ShardId { job, shard }, true));
-    for explanation in of_tasks.chain([Explainer(world).job(job, true)]) {
+    let of_tasks =
+        (0..task_count as ShardIndex).map(|shard| Explainer(world).shard(ShardId { job, shard }, Audience::Operator));
+    for explanation in of_tasks.chain([Explainer(world).job(job, Audience::Operator)]) {
         let explanation = explanation.expect("the job is unfinished");
         assert_eq!(explanation.reason, Reason::OutlastsAgents, "{}: {}", explanation.subject, explanation.headline);
     }

@@ -14,7 +14,7 @@ pub(super) use sandboxes::Sandboxes;
 
 use super::idle::Idle;
 use super::{Executor, TaskConfig};
-use crate::attempt::mask::Mask;
+use crate::attempt::mask::{Chunk, Mask};
 use crate::attempt::{AgentHost, Attempt, Log, Logs, Stream};
 use crate::blobs::ShardBlobs;
 use crate::machine;
@@ -360,16 +360,15 @@ pub(super) fn masks(secrets: &[(String, String)]) -> [Mask; 2] {
 
 impl Capture<'_> {
     /// Masks the secrets in some output, and adds it to the log of stdout (`stream` 0) or stderr (1).
-    fn append(&mut self, stream: usize, bytes: &[u8], is_last: bool) -> Result<(), Stop> {
+    fn append(&mut self, stream: usize, bytes: &[u8], chunk: Chunk) -> Result<(), Stop> {
         let log = self.logs.of([Stream::Stdout, Stream::Stderr][stream]);
         let mask = &mut self.masks[stream];
-        Ok(if mask.is_empty() { log.append(bytes) } else { log.append(&mask.push(bytes, is_last)) }?)
+        Ok(if mask.is_empty() { log.append(bytes) } else { log.append(&mask.push(bytes, chunk)) }?)
     }
 
     /// Passes on what looked like the start of a secret when the output ended.
     pub fn finish(&mut self) -> Result<(), Stop> {
-        let is_last = true;
-        (0..2).try_for_each(|stream| self.append(stream, &[], is_last))
+        (0..2).try_for_each(|stream| self.append(stream, &[], Chunk::Last))
     }
 }
 
@@ -393,7 +392,7 @@ impl Observer for Capture<'_> {
     }
 
     fn output(&mut self, stream: usize, bytes: &[u8]) -> Result<(), Stop> {
-        self.append(stream, bytes, false)
+        self.append(stream, bytes, Chunk::Intermediate)
     }
 }
 

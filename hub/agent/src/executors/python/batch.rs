@@ -14,6 +14,7 @@ use super::process::{Process, Tag};
 use super::records::{MEMORY_BYTES_MAX, Records};
 use super::request::{Cutoff, Request};
 use crate::attempt::Identity;
+use crate::attempt::mask::Chunk;
 use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, denials, outcome_of, outputs};
 use crate::machine;
@@ -421,7 +422,8 @@ impl<'a> Batch<'a> {
             let part = process.part(bytes, deadline, &mut self.capture)?;
             bytes -= part.len() as u64;
             hasher.update(part);
-            let masked = mask.as_mut().map(|mask| mask.push(part, bytes == 0));
+            let chunk = if bytes == 0 { Chunk::Last } else { Chunk::Intermediate };
+            let masked = mask.as_mut().map(|mask| mask.push(part, chunk));
             self.records.append(masked.as_deref().unwrap_or(part))?;
         }
         if status == Status::Raised {

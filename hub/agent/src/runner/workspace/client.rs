@@ -3,6 +3,7 @@
 use super::{Workspace, create_folder, is_root, last_name, parents};
 use crate::runner::client_paths;
 use crate::runner::message::{HOME, Mount, NOBODY, TMP, WORK};
+use crate::runner::staging::Permission;
 use forge_tasks::command::ClientPaths;
 use rustix::fs::{AtFlags, Mode, OFlags, openat, symlinkat, unlinkat};
 use std::fs::File;
@@ -41,8 +42,9 @@ impl Workspace {
     /// Call this once the runner has created its mount points, none of which may lie in what tasks have written.
     pub(super) fn create_cache_folder(&mut self) -> io::Result<()> {
         let home = self.create_parents(&format!("{HOME}/"))?;
-        let is_writable = true;
-        let Some(path) = self.profile.cache_path() else { return create_folder(&home, CACHE, is_writable).map(drop) };
+        let Some(path) = self.profile.cache_path() else {
+            return create_folder(&home, CACHE, Permission::Writable).map(drop);
+        };
         if symlinkat(&path, &home, CACHE).is_err() {
             self.unlinked_cache = Some(path);
         }
@@ -99,8 +101,8 @@ impl Workspace {
 
     /// Creates the folders of a path in the scratch directory, for tasks to write to, and opens the last.
     fn create_parents(&self, path: &str) -> io::Result<OwnedFd> {
-        let is_writable = true;
-        parents(path)
-            .try_fold(self.base.try_clone()?, |parent, path| create_folder(&parent, last_name(path), is_writable))
+        parents(path).try_fold(self.base.try_clone()?, |parent, path| {
+            create_folder(&parent, last_name(path), Permission::Writable)
+        })
     }
 }

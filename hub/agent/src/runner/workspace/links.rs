@@ -7,6 +7,7 @@ use crate::blobs::ShardBlobs;
 use crate::runner::message::{MOUNTED_BASE, Mount};
 use crate::runner::request::Isolation;
 use crate::runner::scratch::unwritable;
+use crate::runner::staging::Permission;
 use forge_contract::adapter::Blobs;
 use forge_event::Digest;
 use forge_kernels::host::Stop;
@@ -19,12 +20,11 @@ const FOLDER: &str = "blobs";
 impl Workspace {
     /// Creates the empty folder, and returns the mount through which tasks read it.
     pub(super) fn create_link_folder(&self) -> io::Result<Mount> {
-        let is_writable = false;
-        let folder = create_folder(&self.base, FOLDER, is_writable)?;
+        let folder = create_folder(&self.base, FOLDER, Permission::ReadOnly)?;
         // The agent's umask may have closed the folder to `nobody`.
         fchmod(folder, Mode::from_raw_mode(0o755))?;
         let source = self.path.join(FOLDER).to_string_lossy().into_owned();
-        Ok(Mount { source, target: self.link_folder(), is_writable })
+        Ok(Mount { source, target: self.link_folder(), is_writable: false })
     }
 
     /// Returns the folder's path as tasks see it.

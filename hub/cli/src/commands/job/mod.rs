@@ -22,6 +22,7 @@ use forge_api::job::{Job, JobSummary};
 use forge_api::readable::credits;
 use forge_api::requests::ReasonRequest;
 use forge_api::shard::Shard;
+use forge_api::task::TaskScope;
 use forge_client::{Body, Request, path};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -219,7 +220,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
             session.client.set_timeout(timeout);
             wait(session, &ids, &filters).await
         }
-        Verb::Result { id, save, failed, .. } => result(session, &id, save, failed).await,
+        Verb::Result { id, save, failed, .. } => result(session, &id, save, TaskScope::failed_only_if(failed)).await,
         Verb::Receipt { id, file } => {
             super::receipt::save(session, "jobs", &ids::JOB.find(&session.client, &id).await?, file).await
         }
@@ -265,8 +266,7 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     let job = watch::until_finished(session, id).await?;
     let exit_code = exit_of_state(job.state);
     if exit_code == Some(0) && request.save.is_some() {
-        let failed_only = false;
-        return result(session, id, request.save, failed_only).await;
+        return result(session, id, request.save, TaskScope::All).await;
     }
     if exit_code == Some(0) && format.is_table() {
         job_output::print_without_result(session, &job);
@@ -355,12 +355,12 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
 }
 
 /// Prints a job's result in the session's format, or downloads it to the folder `save`.
-async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
+async fn result(session: &Session, id: &str, save: Option<PathBuf>, scope: TaskScope) -> CommandResult {
     let job = get(session, id).await?;
     let id = job.id.clone();
     if job.tasks().is_some() {
-        return tasks::result(session, &job, failed_only, save.as_deref()).await;
-    } else if failed_only {
+        return tasks::result(session, &job, scope, save.as_deref()).await;
+    } else if scope == TaskScope::FailedOnly {
         return Err(Failure::usage(format!("`--failed` needs a job with tasks, but {id} is a `{}` job", job.kind)));
     }
     if let Some(folder) = save {

@@ -2,7 +2,7 @@
 
 use super::request::Prepared;
 use super::{RunOptions, upload};
-use crate::session::Session;
+use crate::session::{ExistingBlobs, Session};
 use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, column, join, shell_word};
 use forge_api::readable::{bytes, counted, grouped};
@@ -103,9 +103,8 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         inputs.push(Input { path, bytes: input.bytes, shared: input.role.is_shared });
     }
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
-    // Only ask which blobs the hub lacks. A dry run must not claim those that it has.
-    let claim = false;
-    let upload_bytes = upload::missing(session, job.blobs, claim).await?.bytes();
+    // Only ask which blobs the hub lacks. A dry run must not pin those that it has.
+    let upload_bytes = upload::missing(session, job.blobs, ExistingBlobs::LeaveAlone).await?.bytes();
     let preview = Preview { tasks: job.task_count, commands, inputs, left_out, upload_bytes, remote, after };
     output::object(session.global.format, &preview, DETAILS);
     Ok(0)

@@ -17,7 +17,7 @@ use forge_api::readable::bytes;
 use forge_api::readable::counted;
 use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::requests::ReasonRequest;
-use forge_api::task::{Cause, Task, TaskState};
+use forge_api::task::{Cause, Task, TaskScope, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::{FileType, InputTree};
 use forge_client::{Request, RetryPolicy};
@@ -143,13 +143,11 @@ async fn follow(
     }
     let task = task?.ok_or_else(|| job_failure(&job))?;
     if !format.is_table() && format != Format::Id {
-        let failed_only = false;
-        tasks::print_rows(session, &job, failed_only).await?;
+        tasks::print_rows(session, &job, TaskScope::All).await?;
     }
     if let Some(save) = &mut save {
         if options.workdir.is_some() {
-            let failed_only = false;
-            save.add_changes(session, &job, failed_only).await?;
+            save.add_changes(session, &job, TaskScope::All).await?;
         }
         save.finish(id).await?;
         if options.save.is_some() {
@@ -352,8 +350,7 @@ fn remedies(job: &Job, task: &Task, cause: Cause) -> Vec<Suggestion> {
         && let Some(spec) = command_output::spec(job)
         && let Some(limit) = RaisedLimit::against(cause, job, &spec)
     {
-        let failed_only = true;
-        return vec![Suggestion::retry("go on from the checkpoint", &job.id, failed_only, vec![limit])];
+        return vec![Suggestion::retry("go on from the checkpoint", &job.id, TaskScope::FailedOnly, vec![limit])];
     }
     task.suggestions.clone()
 }

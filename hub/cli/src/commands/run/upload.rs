@@ -5,7 +5,7 @@
 use super::inputs::Input;
 use super::inputs::{Inputs, Source};
 use crate::remote::{self, url};
-use crate::session::Session;
+use crate::session::{ExistingBlobs, Session};
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::progress::Progress;
 use bytes::Bytes;
@@ -186,9 +186,9 @@ fn read(source: &Source) -> Result<Bytes, Failure> {
     }
 }
 
-/// Returns the blobs that the project does not have yet. See [`Session::missing_blobs`] for `claim`.
-pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, claim: bool) -> Result<Blobs, Failure> {
-    let missing = session.missing_blobs(&Vec::from_iter(blobs.keys().copied()), claim).await?;
+/// Returns the blobs that the project does not have yet.
+pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, existing: ExistingBlobs) -> Result<Blobs, Failure> {
+    let missing = session.missing_blobs(&Vec::from_iter(blobs.keys().copied()), existing).await?;
     blobs.retain(|digest, _| missing.contains(digest));
     Ok(Blobs(blobs))
 }
@@ -197,8 +197,7 @@ pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, claim: bool) ->
 pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     // Upload a few small blobs without asking whether the hub has them, which would take as long.
     if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
-        let claim = true;
-        blobs = missing(session, blobs, claim).await?;
+        blobs = missing(session, blobs, ExistingBlobs::Pin).await?;
     }
     let total = blobs.bytes();
     let Blobs(blobs) = blobs;

@@ -12,7 +12,7 @@ use crate::terminal::output::{self, list_paths};
 use forge_api::job::Job;
 use forge_api::private::holds_credentials;
 use forge_api::saving::{FileChange, Refusal, SavingRule, WorkdirChanges, parents};
-use forge_api::task::TaskOutput;
+use forge_api::task::{TaskOutput, TaskScope};
 use forge_api::tree::{FileEntry, FileType, InputTree};
 use forge_client::{Request, hash_file};
 use forge_tasks::command::resolve_link;
@@ -53,8 +53,9 @@ impl Changes {
 
 impl Save {
     /// Saves the changes of a job's tasks, and lists what they have deleted.
-    pub async fn add_changes(&mut self, session: &Session, job: &Job, failed_only: bool) -> Result<(), Failure> {
+    pub async fn add_changes(&mut self, session: &Session, job: &Job, scope: TaskScope) -> Result<(), Failure> {
         let url = format!("/v1/jobs/{}", job.id);
+        let failed_only = scope == TaskScope::FailedOnly;
         let query = format!("{url}/changes?failed={failed_only}&declared={}", self.declared.is_some());
         let mut all: WorkdirChanges = session.client.json(Request::get(&query)).await?;
         while let Some(first) = all.next_task {

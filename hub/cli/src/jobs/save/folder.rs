@@ -3,6 +3,7 @@
 //! Every step below the folder is relative to an open directory and refuses symbolic links, so neither a name nor a
 //! link, even one that appears meanwhile, leads outside.
 
+use forge_api::tree::FileEntry;
 use forge_tasks::command::check_path;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
@@ -15,6 +16,19 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 /// The mode of new folders and executable files, before the umask is applied.
 const MODE_ALL: Mode = Mode::from_raw_mode(0o777);
 const MODE_PLAIN: Mode = Mode::from_raw_mode(0o666);
+
+/// What to do if something else already has the name of what is being saved.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnConflict {
+    Replace,
+    Fail,
+}
+
+impl OnConflict {
+    pub fn replace_if(may_replace: bool) -> OnConflict {
+        if may_replace { OnConflict::Replace } else { OnConflict::Fail }
+    }
+}
 
 pub struct Folder(OwnedFd);
 
@@ -60,13 +74,13 @@ impl Folder {
         self.enter(&format!("{path}/-")).map(drop)
     }
 
-    /// Creates a symbolic link. If it `may_replace`, it takes the place of a file or another link.
-    pub fn add_link(&self, path: &str, target: &str, may_replace: bool) -> io::Result<()> {
+    /// Creates a symbolic link. With [`OnConflict::Replace`], it takes the place of a file or another link.
+    pub fn add_link(&self, path: &str, target: &str, on_conflict: OnConflict) -> io::Result<()> {
         let (directory, name) = self.enter(path)?;
         if rustix::fs::readlinkat(&directory, &name, Vec::new()).is_ok_and(|old| old.as_bytes() == target.as_bytes()) {
             return Ok(());
         }
-        if may_replace {
+        if on_conflict == OnConflict::Replace {
             // The error is ignored: if the old entry could not be removed, creating the link fails and reports that.
             let _ = rustix::fs::unlinkat(&directory, &name, AtFlags::empty());
         }
@@ -89,12 +103,20 @@ impl Folder {
 
     /// Creates the parent folders of `path`, and an empty temporary file that is renamed to `path` when it is
     /// committed.
-    pub fn stage(&self, path: &str, is_executable: bool) -> io::Result<Staged> {
+    pub fn stage(&self, path: &str) -> io::Result<Staged> {
+        self.stage_with_mode(path, MODE_PLAIN)
+    }
+
+    /// Like [`Folder::stage`], but the file is executable if `entry` is.
+    pub fn stage_entry(&self, path: &str, entry: &FileEntry) -> io::Result<Staged> {
+        self.stage_with_mode(path, if entry.executable { MODE_ALL } else { MODE_PLAIN })
+    }
+
+    fn stage_with_mode(&self, path: &str, mode: Mode) -> io::Result<Staged> {
         let (directory, name) = self.enter(path)?;
         let temporary = format!(".forge-{:016x}.part", rand::random::<u64>());
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file =
-            rustix::fs::openat(&directory, &temporary, flags, if is_executable { MODE_ALL } else { MODE_PLAIN })?;
+        let file = rustix::fs::openat(&directory, &temporary, flags, mode)?;
         Ok(Staged { file: file.into(), directory, temporary, name })
     }
 }
@@ -158,7 +180,7 @@ mod tests {
         symlink(outside.join("new"), inside.join("dangling")).expect("a link");
         fs::hard_link(outside.join("secret"), inside.join("hard")).expect("a link");
         let write = |path: &str| {
-            let mut staged = folder.stage(path, false)?;
+            let mut staged = folder.stage(path)?;
             staged.file.write_all(b"evil")?;
             staged.existing()?;
             staged.commit()

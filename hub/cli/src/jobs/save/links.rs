@@ -4,6 +4,7 @@
 //! with the next job. The file system decides where a link leads, so it does not matter what it passes through.
 
 use super::Save;
+use super::folder::OnConflict;
 use super::tally::Effect;
 use forge_api::saving::parents;
 use forge_api::task::TaskOutput;
@@ -98,7 +99,11 @@ impl<'a> Links<'a> {
         };
         let is_saved_file = existing.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())));
         let is_first_link = save.tally().links.insert(path.clone());
-        save.folder.add_link(path, target, is_first_link && !is_saved_file && save.may_replace(link))?;
+        save.folder.add_link(
+            path,
+            target,
+            OnConflict::replace_if(is_first_link && !is_saved_file && save.may_replace(link)),
+        )?;
         save.tally().record(link, effect);
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
 use changes::Changes;
-use folder::Folder;
+use folder::{Folder, OnConflict};
 use forge_api::Code;
 use forge_api::readable::{bytes, counted};
 use forge_api::task::{Task, TaskOutput};
@@ -317,8 +317,7 @@ impl Save {
             return None;
         }
         // Staging only serves to open the existing file without following links.
-        let is_executable = false;
-        let existing = self.folder.stage(&file.saved_path, is_executable).ok()?.existing().ok()??;
+        let existing = self.folder.stage(&file.saved_path).ok()?.existing().ok()??;
         let metadata = existing.metadata().ok()?;
         if metadata.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
             return None;
@@ -347,11 +346,9 @@ impl Save {
 
     /// Writes a table or a result document, replacing an earlier version of it.
     fn write(&self, name: &str, contents: &[u8]) {
-        let is_executable = false;
-        let may_replace = true;
-        let written = self.folder.stage(name, is_executable).and_then(|mut staged| {
+        let written = self.folder.stage(name).and_then(|mut staged| {
             staged.file.write_all(contents)?;
-            self.tally().commit(staged, may_replace).map(drop)
+            self.tally().commit(staged, OnConflict::Replace).map(drop)
         });
         self.note(name, written);
     }

@@ -1,6 +1,6 @@
 //! The record of what a save has written and skipped, which keeps one output from replacing another.
 
-use super::folder::Staged;
+use super::folder::{OnConflict, Staged};
 use super::names::Protected;
 use super::{SYNCED_MAX, hash};
 use crate::terminal::output;
@@ -55,8 +55,8 @@ impl Tally {
         }
     }
 
-    /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
-    pub fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<Effect> {
+    /// Moves a downloaded file into place and counts it. An identical file is no conflict.
+    pub fn commit(&mut self, staged: Staged, on_conflict: OnConflict) -> io::Result<Effect> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut saved_identity = identity(&staged.file)?;
         let bytes = staged.file.metadata()?.len();
@@ -71,7 +71,7 @@ impl Tally {
                 return Err(io::Error::other("another output has the same name"));
             }
             // Even an identical file is replaced, because `make` looks at its modification time.
-            Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
+            Some(existing) if on_conflict == OnConflict::Replace && !self.saved.contains(&identity(&existing)?) => {
                 // Keep the old read and write permissions, so that a private file stays private. Shifting by two turns
                 // each read bit into its execute bit, so only those who may read the file may run it.
                 let old_mode = existing.metadata()?.mode();

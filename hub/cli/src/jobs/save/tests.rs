@@ -7,9 +7,9 @@ fn outputs_never_replace_each_other() {
     let directory = tempfile::tempdir().expect("a directory");
     let folder = Folder::create(directory.path()).expect("a folder");
     let save = |tally: &mut Tally, contents: &str, may_replace| {
-        let mut staged = folder.stage("a", false).expect("a file");
+        let mut staged = folder.stage("a").expect("a file");
         staged.file.write_all(contents.as_bytes()).expect("a write");
-        let is_saved = tally.commit(staged, may_replace).is_ok();
+        let is_saved = tally.commit(staged, OnConflict::replace_if(may_replace)).is_ok();
         (is_saved, std::fs::read_to_string(directory.path().join("a")).expect("a file"))
     };
     let mut tally = Tally::default();

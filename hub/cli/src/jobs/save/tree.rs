@@ -2,6 +2,7 @@
 //!
 //! Such a folder has none of the user's files, so it is enough for a link to stay inside it.
 
+use super::folder::OnConflict;
 use super::{Protected, Save};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
@@ -43,17 +44,16 @@ impl Save {
     /// Saves one entry. Only a file has `contents`.
     pub fn add_entry(&self, entry: &FileEntry, contents: &mut dyn Read) {
         let path = &entry.path;
-        let may_replace = false;
         let added = admit(entry).and_then(|()| match (entry.r#type, &entry.target) {
             (FileType::Folder, _) => self.folder.add_folder(path),
             (FileType::Link, Some(target)) if resolve_link(path, target).is_some() => {
-                self.folder.add_link(path, target, may_replace)
+                self.folder.add_link(path, target, OnConflict::Fail)
             }
             (FileType::Link, _) => Err(io::Error::other("it links to something outside the folder")),
             (FileType::File, _) => {
-                let mut staged = self.folder.stage(path, entry.executable)?;
+                let mut staged = self.folder.stage_entry(path, entry)?;
                 io::copy(contents, &mut staged.file)?;
-                self.tally().commit(staged, may_replace).map(drop)
+                self.tally().commit(staged, OnConflict::Fail).map(drop)
             }
         });
         self.note(path, added);

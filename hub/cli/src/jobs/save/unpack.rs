@@ -1,6 +1,6 @@
 //! Splits a download into its files. Each gets its name only once it has matched its digest.
 
-use super::folder::Staged;
+use super::folder::{OnConflict, Staged};
 use super::tally::Effect;
 use super::{Save, has_digest};
 use forge_api::task::TaskOutput;
@@ -38,7 +38,7 @@ impl<'a> Unpacker<'a> {
     pub fn write(&mut self, mut chunk: &[u8]) -> Result<(), Error> {
         while let [file, rest @ ..] = self.rest {
             let stage =
-                || (self.admit)(file).and_then(|()| self.save.folder.stage(&file.saved_path, file.entry.executable));
+                || (self.admit)(file).and_then(|()| self.save.folder.stage_entry(&file.saved_path, &file.entry));
             let missing_bytes = file.entry.bytes - self.hasher.count();
             let (part, rest_of_chunk) = chunk.split_at(missing_bytes.min(chunk.len() as u64) as usize);
             // An error is kept until the file's last byte, so that the files after it can still be saved.
@@ -98,7 +98,7 @@ impl<'a> Unpacker<'a> {
         let is_stale =
             !is_change && !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
         let mut tally = self.save.tally();
-        let effect = tally.commit(staged, may_replace && !is_stale)?;
+        let effect = tally.commit(staged, OnConflict::replace_if(may_replace && !is_stale))?;
         tally.record(file, if replaces_link { Effect::Replaced } else { effect });
         Ok(())
     }

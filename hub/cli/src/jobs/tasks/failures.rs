@@ -11,7 +11,7 @@ use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, credits};
 use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::set_aside::AgentFailure;
-use forge_api::task::{Cause, FailureGroup, Task};
+use forge_api::task::{Cause, FailureGroup, Task, TaskScope};
 use forge_api::task_log::LogStream;
 use forge_client::Request;
 use forge_event::FailureCode;
@@ -116,11 +116,10 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         remedies.retain(|remedy| !help.contains(remedy));
         help.extend(remedies);
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
-        let failed_only = true;
         let retry = Suggestion::retry(
             "run what did not succeed",
             id,
-            failed_only,
+            TaskScope::FailedOnly,
             groups.iter().filter_map(raised_limit).collect(),
         );
         help.push(retry.for_cli());

@@ -27,6 +27,19 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of the parameters in a line's prefix.
 const PREFIX_CHARS_MAX: usize = 40;
 
+/// What to do with the incomplete line, such as a prompt or a progress bar, at the end of some output.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum PartialLine {
+    Print,
+    AwaitRest,
+}
+
+impl PartialLine {
+    fn print_if(is_due: bool) -> PartialLine {
+        if is_due { PartialLine::Print } else { PartialLine::AwaitRest }
+    }
+}
+
 /// Which logs to print.
 pub struct Selection {
     pub task: Option<u32>,
@@ -136,11 +149,11 @@ impl TaskLog {
 }
 
 impl StreamLog {
-    /// Adds bytes, and returns the lines that they complete. With `flush`, an incomplete line counts too.
-    fn lines(&mut self, bytes: &[u8], flush: bool) -> Vec<String> {
+    /// Adds bytes, and returns the lines that they complete.
+    fn lines(&mut self, bytes: &[u8], partial_line: PartialLine) -> Vec<String> {
         self.partial.extend_from_slice(bytes);
         let complete_bytes = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
-        let end = if flush || self.partial.len() - complete_bytes > LINE_BYTES_MAX {
+        let end = if partial_line == PartialLine::Print || self.partial.len() - complete_bytes > LINE_BYTES_MAX {
             self.partial.len()
         } else {
             complete_bytes
@@ -172,7 +185,7 @@ impl Printer<'_> {
             let parts = log.read(&self.session.client).await?;
             let is_complete = parts.iter().all(|part| part.is_complete);
             let is_last = !follow || is_complete;
-            let has_more = self.print(&mut log, parts, is_last);
+            let has_more = self.print(&mut log, parts, PartialLine::print_if(is_last));
             if has_more {
                 continue;
             }
@@ -202,8 +215,7 @@ impl Printer<'_> {
                 }
                 for tasks in page.data.chunks(READS_MAX) {
                     for (mut log, parts) in self.read(tasks, &mut partly_printed_logs).await? {
-                        let is_last = false;
-                        has_more |= self.print(&mut log, parts, is_last);
+                        has_more |= self.print(&mut log, parts, PartialLine::AwaitRest);
                         partly_printed_logs.insert(log.task, log);
                     }
                 }
@@ -215,8 +227,7 @@ impl Printer<'_> {
         }
         for log in partly_printed_logs.values_mut() {
             // Empty parts flush the incomplete lines.
-            let is_last = true;
-            self.print(log, vec![Part::default(), Part::default()], is_last);
+            self.print(log, vec![Part::default(), Part::default()], PartialLine::Print);
         }
         Ok(())
     }
@@ -231,9 +242,8 @@ impl Printer<'_> {
                 let ends: Vec<u64> = parts.iter().map(|part| part.written_bytes).collect();
                 let is_behind =
                     |log: &TaskLog| log.streams.iter().zip(&ends).any(|(log, end)| log.reader.offset() < *end);
-                let is_last = true;
                 // `print` returns whether there is more to read.
-                while self.print(&mut log, parts, is_last) && is_behind(&log) {
+                while self.print(&mut log, parts, PartialLine::Print) && is_behind(&log) {
                     parts = log.read(&self.session.client).await?;
                 }
                 if let Some(detail) = &task.detail {
@@ -263,8 +273,8 @@ impl Printer<'_> {
 
     /// Prints one part of each stream, and returns whether there is more to read at once.
     ///
-    /// An incomplete line, such as a prompt or a progress bar, is printed if this `is_last` or nothing has followed it.
-    fn print(&mut self, log: &mut TaskLog, parts: Vec<Part>, is_last: bool) -> bool {
+    /// An incomplete line is always printed if nothing has followed it.
+    fn print(&mut self, log: &mut TaskLog, parts: Vec<Part>, partial_line: PartialLine) -> bool {
         for (stream_index, part) in parts.iter().enumerate() {
             let name = log.streams[stream_index].stream.name();
             if part.is_restart {
@@ -276,20 +286,19 @@ impl Printer<'_> {
                 self.flush(log, stream_index);
                 self.notice(log, &format!("log truncated: {} of {name} omitted", bytes(part.omitted_bytes)));
             }
-            let flush = part.bytes.is_empty() || (is_last && !part.has_more);
-            self.write(log, stream_index, &part.bytes, flush);
+            let flush = part.bytes.is_empty() || (partial_line == PartialLine::Print && !part.has_more);
+            self.write(log, stream_index, &part.bytes, PartialLine::print_if(flush));
         }
         parts.iter().any(|part| part.has_more)
     }
 
     /// Prints the incomplete line of one stream, if there is one.
     fn flush(&mut self, log: &mut TaskLog, stream_index: usize) {
-        let flush = true;
-        self.write(log, stream_index, &[], flush);
+        self.write(log, stream_index, &[], PartialLine::Print);
     }
 
-    /// Prints bytes of one stream. Styles that print lines hold back an incomplete one, unless `flush` is set.
-    fn write(&mut self, log: &mut TaskLog, stream_index: usize, bytes: &[u8], flush: bool) {
+    /// Prints bytes of one stream. Only styles that print lines can hold back an incomplete one.
+    fn write(&mut self, log: &mut TaskLog, stream_index: usize, bytes: &[u8], partial_line: PartialLine) {
         self.is_empty &= bytes.is_empty();
         let task = log.task;
         let label = &log.label;
@@ -300,11 +309,11 @@ impl Printer<'_> {
             Style::Plain => output::raw_err(bytes),
             Style::Prefixed => {
                 let marker = if stream == LogStream::Stderr { " stderr" } else { "" };
-                output::out(&join(log.lines(bytes, flush), "", |line| format!("[{label}{marker}] {line}\n")));
+                output::out(&join(log.lines(bytes, partial_line), "", |line| format!("[{label}{marker}] {line}\n")));
             }
             Style::Json(list) => {
                 let item = |line: String| json!({"task": task, "stream": stream, "line": line}).to_string();
-                list.extend(log.lines(bytes, flush).into_iter().map(item));
+                list.extend(log.lines(bytes, partial_line).into_iter().map(item));
             }
         }
     }
@@ -327,8 +336,8 @@ mod tests {
     #[test]
     fn lines_and_characters_may_span_chunks() {
         let [mut log, _] = TaskLog::new("j1", &Task::default()).streams;
-        assert_eq!(log.lines(b"one\r\n\n\x1b[31mtw\xc3", false), ["one", ""]);
-        assert_eq!(log.lines(b"\xb6\x1b[0m\n\x1b]0;title\n10%\r20%", false), ["twö", ""]);
-        assert_eq!(log.lines(b"", true), ["10%", "20%"]);
+        assert_eq!(log.lines(b"one\r\n\n\x1b[31mtw\xc3", PartialLine::AwaitRest), ["one", ""]);
+        assert_eq!(log.lines(b"\xb6\x1b[0m\n\x1b]0;title\n10%\r20%", PartialLine::AwaitRest), ["twö", ""]);
+        assert_eq!(log.lines(b"", PartialLine::Print), ["10%", "20%"]);
     }
 }

@@ -22,7 +22,7 @@ use crate::terminal::fail::{CommandResult, Failure, OTHER, exit_of_state};
 use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::counted;
-use forge_api::task::TaskState;
+use forge_api::task::{TaskScope, TaskState};
 use std::path::Path;
 
 /// Prints the table of a job that has finished, saves its outputs and explains its failures. The exit code reflects its
@@ -30,8 +30,7 @@ use std::path::Path;
 pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> CommandResult {
     let format = session.global.format;
     if format != Format::Id {
-        let failed_only = false;
-        table::print(session, job, failed_only).await?;
+        table::print(session, job, TaskScope::All).await?;
     }
     note_reuse(format, job);
     // A failure to save is returned only at the end, so that the tasks' failures are still explained.
@@ -76,16 +75,22 @@ pub fn note_reuse(format: Format, job: &Job) {
 }
 
 /// Prints a job's tasks and failures so far, whichever state it is in. With `save`, also downloads their outputs.
-pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Option<&Path>) -> CommandResult {
+pub async fn result(session: &Session, job: &Job, scope: TaskScope, save: Option<&Path>) -> CommandResult {
     let save = match save {
         Some(folder) => Some(Save::new(folder, Existing::Keep).await?),
         None => None,
     };
-    table::print(session, job, failed_only).await?;
+    table::print(session, job, scope).await?;
     failures::print(session, job).await?;
     match save {
         Some(save) => {
-            save_all(session, job, save, if failed_only { TaskState::Failed } else { TaskState::Succeeded }).await?
+            save_all(
+                session,
+                job,
+                save,
+                if scope == TaskScope::FailedOnly { TaskState::Failed } else { TaskState::Succeeded },
+            )
+            .await?
         }
         None => hint_at_outputs(session.global.format, job),
     }
@@ -97,7 +102,7 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
 pub async fn save_all(session: &Session, job: &Job, mut save: Save, state: TaskState) -> Result<(), Failure> {
     let is_withheld = job.verification.as_ref().is_some_and(|verification| verification.withheld);
     if command_output::has_workdir(job) && !is_withheld {
-        save.add_changes(session, job, state == TaskState::Failed).await?;
+        save.add_changes(session, job, TaskScope::failed_only_if(state == TaskState::Failed)).await?;
         save.finish(&job.id).await?;
         output::note(session.global.format, &save.summary());
         return Ok(());

@@ -12,7 +12,7 @@ use crate::terminal::output::{self, Format};
 use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
 use forge_api::table::Table;
-use forge_api::task::{ColumnSource, Task, TaskState};
+use forge_api::task::{ColumnSource, Task, TaskScope, TaskState};
 use serde_json::value::RawValue;
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
@@ -22,11 +22,11 @@ const TERMINAL_ROWS_MAX: usize = 40;
 const TERMINAL_CELL_CHARS_MAX: usize = 40;
 
 /// Prints all of a job's tasks, or those that have failed.
-pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<(), Failure> {
+pub async fn print(session: &Session, job: &Job, scope: TaskScope) -> Result<(), Failure> {
     let client = &session.client;
     let format = session.global.format;
     let id = &job.id;
-    let mut pages = Pages::new(id, failed_only.then_some(TaskState::Failed));
+    let mut pages = Pages::new(id, if scope == TaskScope::FailedOnly { Some(TaskState::Failed) } else { None });
     if format.is_json() {
         let mut list = JsonList::new(format);
         while let Some(tasks) = pages.next::<Box<RawValue>>(client).await? {
@@ -36,7 +36,7 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
         return Ok(());
     }
     let summary = rows::summary(client, id).await?;
-    let row_count = if failed_only { summary.counts.failed } else { summary.counts.total };
+    let row_count = if scope == TaskScope::FailedOnly { summary.counts.failed } else { summary.counts.total };
     if row_count == 0 && format.is_table() {
         return Ok(());
     }
@@ -68,7 +68,7 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {
         let more = grouped(row_count - TERMINAL_ROWS_MAX as u64);
-        let filter = if failed_only { " --failed" } else { "" };
+        let filter = if scope == TaskScope::FailedOnly { " --failed" } else { "" };
         output::out(&format!(
             " … and {more} more; see all with `forge job result {id}{filter} -o wide`, or `-o csv`\n"
         ));

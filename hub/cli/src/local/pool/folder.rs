@@ -24,7 +24,7 @@ pub struct Folder {
 impl Folder {
     /// Creates and locks the folder, so that this user cannot run the same pool twice on this host. The hub detects a
     /// second process only if its user or host differs.
-    pub fn claim(tag: &str) -> Result<Folder, Failure> {
+    pub fn lock(tag: &str) -> Result<Folder, Failure> {
         let path = root()?.join(tag);
         let lock = forge_log::files::private_folder(&path).and_then(|_| File::create(path.join("pool.lock")));
         let lock = lock.with_context(|| format!("writing to {}", path.display()))?;

@@ -41,7 +41,7 @@ pub async fn run(
     listing_interval: Duration,
 ) -> Result<(), Failure> {
     let tag = poll(client, &report).await?.tag;
-    let folder = Folder::claim(&tag)?;
+    let folder = Folder::lock(&tag)?;
     tracing::info!(pool = %report.name, %tag, max = report.max, folder = %folder.path.display(), "starting");
     engine.variables.insert("POOL_TAG", tag.clone());
     engine.variables.insert("POOL_FOLDER", folder.path.to_string_lossy().into());

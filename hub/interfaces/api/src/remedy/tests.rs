@@ -45,7 +45,7 @@ fn retry_doubles_the_limits_that_tasks_exceeded() {
     let mut job = Job::at_submission(JobId(5), &JobSubmitted::default(), Timestamp(0));
     job.shard_resources = Some(Resources { cpus: 1, memory_bytes: 1 << 30, gpus: 0.0, disk_bytes: 0 });
     let raised = Cause::ALL.into_iter().filter_map(|cause| RaisedLimit::against(cause, &job, &Spec::default()));
-    let retry = Suggestion::retry("retry", "j5", true, raised.collect());
+    let retry = Suggestion::retry("retry", "j5", TaskScope::FailedOnly, raised.collect());
     assert_eq!(retry.for_cli(), "retry: forge job retry j5 --failed --time-limit 2h --memory 2GiB");
 }
 

@@ -35,9 +35,8 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Responds with the explanation of a job or shard, including what its earlier attempts reported.
 async fn respond(request: &ApiRequest, view: &View, snapshot: &JobSnapshot, shard: Option<ShardIndex>) -> ApiResult {
     let job = snapshot.get();
-    let mut explanation = explain::job(job, shard, view.now(), request.may_see_agents(), |pool| {
-        request.access.sees_pool(job.world, pool)
-    })?;
+    let mut explanation =
+        explain::job(job, shard, view.now(), request.audience(), |pool| request.access.sees_pool(job.world, pool))?;
     if let Some(task) = shard
         && job.record.has_tasks()
     {
@@ -56,7 +55,7 @@ pub async fn agent(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("agent {id}"));
     let explain = |world: &World| {
         let (agent, _) = request.access.agent(world, &id)?;
-        explain::agent(world, agent, request.may_see_agents()).ok_or_else(missing)
+        explain::agent(world, agent, request.audience()).ok_or_else(missing)
     };
     request.respond(explain).await
 }

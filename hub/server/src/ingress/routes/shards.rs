@@ -21,7 +21,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         paging: PageRequest::parse(&request, &["state", "begun"], Direction::Ascending)?,
         states: request.parameter_choices("state", &ShardState::ALL, ShardState::name)?,
         only_begun: request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]),
-        sees_spot_checks: request.may_see_agents(),
+        audience: request.audience(),
     };
     let view = request.view().await?;
     let job = view.job(&request, &id)?;
@@ -35,7 +35,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let (job, number) = view.shard(&request, &id)?;
-    let shard = shards::one(&request, &request.rest.history, &job, number, request.may_see_agents()).await?;
+    let shard = shards::one(&request, &request.rest.history, &job, number, request.audience()).await?;
     Ok(with_history_warning(view.json(job.get().index(), &shard), &request, job.get()))
 }
 

@@ -408,6 +408,11 @@ impl<'a> Rows<'a> {
         if !of_checkpoint {
             return self.outputs(entry);
         }
+        self.checkpoint_files(entry)
+    }
+
+    /// Lists the files of a task's checkpoint.
+    fn checkpoint_files(self, entry: &Entry) -> Result<Vec<TreeEntry>, Problem> {
         let missing = || Problem::not_found(format!("checkpoint of task {} of job {}", entry.task, self.table.id));
         let checkpoint = self.checkpoint(entry)?.delivered.ok_or_else(missing)?;
         let files = self.plan_of(entry.task)?.checkpoint_files(entry.task, &checkpoint.digest, self.blobs);
@@ -431,9 +436,8 @@ impl<'a> Rows<'a> {
         let mut task = self.task(entry, usize::MAX)?;
         if lists_checkpoint && let Some(checkpoint) = &mut task.checkpoint {
             let tasks = self.plan_of(entry.task)?;
-            let of_checkpoint = true;
             checkpoint.files =
-                TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.files(entry, of_checkpoint)?);
+                TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.checkpoint_files(entry)?);
         }
         Ok(task)
     }

@@ -87,8 +87,11 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     super::dependencies::check_reuse(e, adapter)?;
     ensure(e.recheck.is_none(), || Rejection::internal("only an imported job can be a recheck"))?;
     check_verifiable(world, e, adapters)?;
-    let accumulator_bytes = execution::accumulator_bytes_expected(adapter, &e.spec);
-    check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
+    check_job_count(world, e.project, user)?;
+    // A job that may wait needs neither credits nor memory yet.
+    if !e.allow_wait {
+        check_quotas(world, e.project, execution::accumulator_bytes_expected(adapter, &e.spec))?;
+    }
     let demand = world.demand_of(e, adapter);
     require_self(world, by, demand.in_place().map(|folder| folder.user))?;
     check_schedulable(world, &demand, e.allow_wait)
@@ -249,26 +252,15 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     }]))
 }
 
-/// Checks that a project may submit another job, whose first accumulator is expected to take `accumulator_bytes`.
-///
-/// A job that `may_wait` needs neither credits nor memory yet.
+/// Checks that a user may submit another job to a project, whatever that job needs.
 ///
 /// # Errors
-/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would
-/// not help.
-pub fn check_project_limits(
-    world: &World,
-    id: ProjectId,
-    user: Option<UserId>,
-    accumulator_bytes: u64,
-    may_wait: bool,
-) -> Admitted {
+/// [`Rejection::TooManyJobs`] if the project has a backlog, or has reached its rate of submissions.
+pub fn check_job_count(world: &World, id: ProjectId, user: Option<UserId>) -> Admitted {
     let project = world.tenants.require(id)?;
-    let load = world.jobs.load(id);
-    let ProjectLoad { unfinished_count, unplanned_count, remaining_count, .. } = load;
+    let ProjectLoad { unfinished_count, unplanned_count, remaining_count, .. } = world.jobs.load(id);
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
-    let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
 
     // A backlog stops only those users who have many unfinished jobs themselves.
     let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
@@ -291,9 +283,20 @@ pub fn check_project_limits(
             "project `{name}` is limited to {limit} submissions per minute; retry in the next minute"
         ));
     }
-    if may_wait {
-        return Ok(());
-    }
+    Ok(())
+}
+
+/// Checks that a project's quotas let a job start now, if its first accumulator takes `accumulator_bytes`.
+///
+/// # Errors
+/// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would
+/// not help.
+fn check_quotas(world: &World, id: ProjectId, accumulator_bytes: u64) -> Admitted {
+    let project = world.tenants.require(id)?;
+    let load = world.jobs.load(id);
+    let name = &project.name;
+    let too_many = |detail| Err(Rejection::TooManyJobs { detail });
+    let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
     if let Some(limit) = project.quota.credits_per_day
         && project.spent_today(world.at) >= limit
     {
