@@ -1,7 +1,7 @@
 //! Verification: spot checks, trust levels and recalls. See `hub/docs/explanation/verification.md`.
 //!
 //! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are
-//! in `rules/verification`.
+//! in `rules/builtin` and `rules/tasks`.
 
 mod recalls;
 mod report;
