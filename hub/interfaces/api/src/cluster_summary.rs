@@ -92,11 +92,11 @@ named! {
     #[derive(ToSchema)]
     pub enum IncidentKind {
         /// It was removed as dishonest in the last 24 hours.
-        AgentRemoved = "agent_removed",
+        Removed = "agent_removed",
         /// It is in quarantine.
-        AgentQuarantined = "agent_quarantined",
+        Quarantined = "agent_quarantined",
         /// Other agents have outvoted its result for a task, so a project gives it only verified work.
-        AgentOutvoted = "agent_outvoted",
+        Outvoted = "agent_outvoted",
         ..
     }
 }

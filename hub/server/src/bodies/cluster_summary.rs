@@ -163,12 +163,12 @@ fn incidents(world: &World, now: Timestamp) -> Vec<(AgentId, Cause)> {
 fn describe(world: &World, id: AgentId, cause: &Cause) -> Incident {
     let trust_reason = || Explainer(world).trust_level(id).unwrap_or_default();
     let (kind, at, detail) = match *cause {
-        Cause::Removed(Reverse(at)) => (IncidentKind::AgentRemoved, Some(at), trust_reason()),
-        Cause::Quarantined(Reverse(at)) => (IncidentKind::AgentQuarantined, Some(at), trust_reason()),
+        Cause::Removed(Reverse(at)) => (IncidentKind::Removed, Some(at), trust_reason()),
+        Cause::Quarantined(Reverse(at)) => (IncidentKind::Quarantined, Some(at), trust_reason()),
         Cause::Outvoted(Reverse(job), project) => {
             let name = &world.tenants[project].name;
             let detail = format!("it was outvoted in {job}, so project `{name}` gives it only verified work");
-            (IncidentKind::AgentOutvoted, None, detail)
+            (IncidentKind::Outvoted, None, detail)
         }
     };
     let agent = &world.agents[id];

@@ -110,9 +110,9 @@ fn list(session: &Session, alerts: &[Alert]) -> Markup {
 fn agent_alert(session: &Session, incident: &Incident) -> Alert {
     let Incident { kind, machine, provider_name, at, detail } = incident;
     let (severity, title) = match kind {
-        IncidentKind::AgentRemoved => ("error", "Dishonest agent removed"),
-        IncidentKind::AgentQuarantined => ("warn", "Agent quarantined"),
-        IncidentKind::AgentOutvoted => ("warn", "Agent outvoted"),
+        IncidentKind::Removed => ("error", "Dishonest agent removed"),
+        IncidentKind::Quarantined => ("warn", "Agent quarantined"),
+        IncidentKind::Outvoted => ("warn", "Agent outvoted"),
         IncidentKind::Unknown => ("warn", "Agent incident"),
     };
     Alert {
