@@ -20,8 +20,7 @@
 //! 3. Three answers match, so those results are confirmed. The fourth differs, which makes it a *dispute*. The shard
 //!    goes to an *anchor*, an agent that the operator trusts, and the anchor agrees with the verifier.
 //! 4. [`verdicts`] finds A proven wrong. A is removed and forfeits its held earnings, and [`trust`] quarantines P's
-//! other
-//!    agents.
+//!    other agents.
 //! 5. [`recall`] takes all of A's results out of every unfinished job, including the three that were confirmed. Their
 //!    shards run again, at no charge to the client ([`billing`]).
 //!
@@ -32,7 +31,8 @@
 //! # Invariants
 //!
 //! * Only signed results are folded or compared, so every proof against an agent rests on that agent's signature.
-//! * A stage does not finish while one of its results awaits a spot check, unless the client has turned verification off.
+//! * A stage does not finish while one of its results awaits a spot check, unless the client has turned verification
+//!   off.
 //! * A job never pays more than its quoted price, however often its shards are checked or computed again.
 //!
 //! `hub/docs/explanation/verification.md` describes the same rules for users.

@@ -4,8 +4,9 @@
 //! because one provider can enrol any number of agents and outvote a rival. So ordinary agents can only raise a doubt.
 //! Proving a result wrong takes an anchor and a second agent or, in a cluster without anchors, three providers.
 //!
-//! The *quorum* of a job is the number of results that have to agree: two, unless the client has asked for more. Each
-//! time that a check gets an answer, the first row that applies gives its [`Verdict`]:
+//! Each result is one vote, whichever provider it comes from. The *quorum* of a job is the number of results that have
+//! to agree: two, unless the client has asked for more. Each time that a check gets an answer, the first row that
+//! applies gives its [`Verdict`]:
 //!
 //! | The results so far | Verdict |
 //! |---|---|

@@ -14,8 +14,8 @@
 //! Suppose that task 7 fails on agent A. If the hub believed A, one broken machine would fail every task that it got,
 //! and it would get many, because it is always free. So the hub reruns task 7 on agent B. If the task fails there too,
 //! the program is at fault, and the task has failed. If it succeeds, that success stands, and A has been
-//! *contradicted*.
-//! An agent that is contradicted much more often than the others gets no more of this job's tasks for a while.
+//! *contradicted*. An agent that is contradicted much more often than the others gets no more of this job's tasks for a
+//! while.
 //!
 //! A client can also have successes checked, by asking for verification. The same steps serve both cases:
 //!
@@ -31,7 +31,8 @@
 //!
 //! * A task has at most one row. Only a verified job replaces rows, and it hides them from the client until it ends.
 //! * No payment exceeds the job's escrow, so no limit on credits is ever exceeded.
-//! * A task that runs [in place](in_place), and may have started, is never run again unless the client has asked for that.
+//! * A task that runs [in place](in_place), and may have started, is never run again unless the client has asked for
+//!   that.
 //!
 //! `hub/docs/explanation/scheduling.md` describes the same rules for users.
 

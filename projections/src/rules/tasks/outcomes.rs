@@ -7,10 +7,11 @@
 //! agent that is quarantined, has been outvoted in the project, or whose last check was disputed. Of the remaining
 //! successes, a random sample is checked, at the rate of the job's mode.
 //!
-//! In an **unverified job**, a success always stands. A failure is checked within a budget for each agent: two
-//! failures, and one more for every four tasks for which that agent had the first result. An agent that is contradicted
-//! more often than its peers has all of its failures checked. A failure beyond the budget waits for the verdicts on the
-//! agent's earlier failures, and stands at once if there are none to wait for.
+//! In an **unverified job**, a success always stands. A failure is checked within a budget that each agent has for the
+//! whole job: two failures, and one more for every four tasks for which that agent had the first result, including the
+//! one at hand. An agent that is contradicted more often than its peers has all of its failures checked. A failure
+//! beyond the budget waits for the verdicts on the agent's earlier failures, and stands at once if there are none to
+//! wait for.
 //!
 //! For example, agent A fails its first three tasks. The first two are rerun on agent B, and the third is *pending*. If
 //! B fails both as well, A is believed, and the third task fails without a rerun. If B succeeds, the third is rerun

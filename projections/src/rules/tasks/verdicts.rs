@@ -2,24 +2,24 @@
 //!
 //! Each agent that has run a task to its end has one *vote*, which is its result. Votes with the same output form a
 //! *vote group*. In an unverified job, outputs are not compared, and all failures agree. A group has a *quorum* if it
-//! has two independent voters, or as many as the client has asked for. Agents of one provider count as one voter,
-//! unless they are anchors, the job is unverified, or the job could run on only one provider when it was admitted.
+//! has two independent voters, or as many as the client has asked for. For the quorum, agents of one provider count as
+//! one voter, unless they are anchors, the job is unverified, or the job could run on only one provider when it was
+//! admitted.
 //!
 //! [`decide_verdict`] takes the first of these cases that applies:
 //!
 //! 1. A group has a quorum. Its result is confirmed, and every agent that succeeded with another result is *outvoted*.
 //! 2. Another agent can be asked. There is no verdict yet, and the task runs again.
-//! 3. Nobody else can be asked. The largest group's result stands, but is not confirmed.
+//! 3. Nobody else can be asked. The result with the most votes stands, but is not confirmed.
 //!
-//! A task is left *undecided*, and fails, wherever these rules would have to guess. In case 1, that is if the quorum
-//! consists of timeouts, because those agents may only be slower than one that succeeded, or if the job would then have
-//! outvoted most of its agents. In case 3, it is if any other group has succeeded, or if the largest group is a success
-//! that is tied or that may not stand unconfirmed.
+//! A task is left *undecided*, and fails as disputed or unconfirmed, wherever these rules would have to guess. In case
+//! 1, that is if the quorum consists of timeouts, because those agents may only be slower than one that succeeded, or
+//! if the job would then have outvoted most of the agents that can run it. In case 3, it is if any other group has
+//! succeeded, or if the largest group is a success that is tied or that may not stand unconfirmed.
 //!
 //! For example, in a verified job, agent A of provider P returns output X, and agent B of provider Q returns Y. Neither
 //! group has a quorum, so the task runs again. If agent C of provider R returns Y, then Y is confirmed and A is
-//! outvoted.
-//! If C returns Z instead and there is no fourth agent, the task fails as disputed.
+//! outvoted. If C returns Z instead and there is no fourth agent, the task fails as disputed.
 //!
 //! A task gets at most three votes more than its quorum, because an erratic program would otherwise run on every agent.
 //! For the same reason, a job stops after three disputed tasks if none has been confirmed.
