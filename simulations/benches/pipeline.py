@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[2] / folder) for folder in ("tests/harness", "hub/python/tests")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/harness"))
 from cluster import Cluster
 from software import image, programs, push
 

@@ -49,8 +49,8 @@ enter_system() {
         time cargo test --workspace --no-fail-fast
         du -sh target
         python=$(realpath -s "$(tests/python hub/python/requirements-test.txt)")
-        FORGE=$PWD/target/debug/forge env -C hub/python \
-            "$python" -m pytest "tests/test_manual.py::test_page_works_as_written[README.md]"'
+        FORGE=$PWD/target/debug/forge env -C tests/system \
+            "$python" -m pytest "test_manual.py::test_page_works_as_written[README.md]"'
 }
 
 [ "${1:-}" != --enter ] || enter_system

@@ -21,7 +21,7 @@ from pages import DEADLINE_S, Reader, blocks, missing_line
 
 from forge_hub.transport import _program
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[2]
 MANUAL = ROOT / "hub/docs"
 PAGES = [ROOT / "README.md", ROOT / "hub/python/README.md", *sorted(MANUAL.rglob("*.md"))]
 LINK = re.compile(r"\]\((?!\w+://)([^)#]*)#?([^)]*)\)")

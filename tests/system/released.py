@@ -2,7 +2,7 @@
 
 Run it once for each release, and never replace what a published release has recorded:
 
-    FORGE=target/debug/forge PYTHONPATH=hub/python:tests/harness python3 hub/python/tests/released.py
+    FORGE=target/debug/forge PYTHONPATH=hub/python:tests/harness python3 tests/system/released.py
 
 With the name of an earlier recording as its argument, it upgrades that data directory instead. Records of finished jobs
 are never rewritten, so they have to stay readable after their own format can no longer be imported.
@@ -32,7 +32,7 @@ from cluster import FORGE, Cluster, wait_until
 
 import forge_hub
 
-RELEASES = Path(__file__).resolve().parents[3] / "tests/releases"
+RELEASES = Path(__file__).resolve().parents[2] / "tests/releases"
 ADDRESS = "--plain-rest --listen 127.0.0.1:0"
 #: Writes `count` files. A task's result lists a few files itself, and refers to a blob for more.
 SWEEP = "--input write.sh --each counts.csv --output out -- sh write.sh {count}"

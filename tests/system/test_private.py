@@ -17,7 +17,7 @@ from forge_hub.files import _blobs, _private
 from forge_hub.project import _environment
 from forge_hub.transport._transport import Transport
 
-MANUAL = Path(__file__).parents[2] / "docs/reference/private-files.md"
+MANUAL = Path(__file__).parents[2] / "hub/docs/reference/private-files.md"
 WAYS = ["cli", "python", "snakemake"]
 IGNORED = "# a\n*.pem\n!public.pem\n/work/top\nbuild/\nwork/**/deep\nwork/all/**\n!kept\n\\#b \nv[^0-4]?\nc\\*\r\n"
 

@@ -16,7 +16,7 @@ import pytest
 import forge_hub
 from forge_hub.files import _folder
 
-FIXTURES = Path(__file__).parents[3] / "tests/paths"
+FIXTURES = Path(__file__).parents[2] / "tests/paths"
 LIST_FILES = ["find", ".", "(", "!", "-type", "d", "-o", "-empty", ")", "-printf", "%P "]
 
 

@@ -88,7 +88,7 @@ only_demo_build() {
     mkdir -p target/debug "$STATE/broken"
     ln -s "$FORGE" target/debug/forge
     mkdir hub/python
-    cp -r "$tests"/../{develop.sh,forge_hub,pyproject.toml} hub/python
+    cp -r "$tests"/../../hub/python/{develop.sh,forge_hub,pyproject.toml} hub/python
     for program in cargo rustc forge; do
         ln -s /bin/false "$STATE/broken/$program"
     done
@@ -143,7 +143,7 @@ rest_variables() {
 }
 
 client_generator() {
-    PATH=$PATH:$(dirname "$("$tests/../../../tests/python" "$tests/../../../tests/description/requirements-client.txt")")
+    PATH=$PATH:$(dirname "$("$tests/../python" "$tests/../description/requirements-client.txt")")
 }
 
 first_machine() {
@@ -396,7 +396,7 @@ makefile() {
 }
 
 image_archive() {
-    PYTHONPATH=$PYTHONPATH:$tests:$tests/../../../tests/harness \
+    PYTHONPATH=$PYTHONPATH:$tests:$tests/../harness \
         python3 -c 'import software; software.image("model.tar", {"bin/simulate": b"#!/bin/sh\necho $2"}, entrypoint="")'
 }
 

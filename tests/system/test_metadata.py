@@ -20,7 +20,7 @@ xr = pytest.importorskip("xarray")
 
 pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 
-SAMPLES = Path(__file__).parents[3] / "tests/it/determinism"
+SAMPLES = Path(__file__).parents[2] / "tests/it/determinism"
 DAYS = pd.date_range("2000-01-01", periods=3)
 NAMES = ["Zürich", "Bern", "Chur"]
 PAIRS = pd.MultiIndex.from_arrays([NAMES, [1, 2, 3]], names=["town", "floor"])

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from cluster import FORGE, Cluster, wait_until
 
-SLURM = Path(__file__).resolve().parents[3] / "tests/slurm"
+SLURM = Path(__file__).resolve().parents[2] / "tests/slurm"
 RECORDER = runpy.run_path(str(SLURM / "record.py"))
 RECORDED = json.loads((SLURM / "recorded.json").read_text())
 REFUSED = "mpi.sbatch"
