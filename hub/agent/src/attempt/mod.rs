@@ -20,11 +20,11 @@ pub use forge_protocol::log::Stream;
 pub use log::{Log, Logs};
 pub use shutdown::{Shutdown, Trigger};
 
-use crate::blobs::ShardBlobs;
+use crate::blobs::{BlobHost, ShardBlobs};
 use crate::runner::SandboxPolicy;
 use build::BuildWait;
 use forge_event::{AttemptStatus, Digest, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
-use forge_kernels::host::{Bare, Host, Stop};
+use forge_kernels::host::{Bare, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
 use forge_tasks::command::{CallSums, Outcome, TreeEntry};
 use gauge::Gauge;
@@ -447,7 +447,7 @@ impl Attempt {
 }
 
 /// What an executor sees of its agent: the services that every kernel gets, and the [`Attempt`] that it is running.
-pub trait AgentHost: Host {
+pub trait AgentHost: BlobHost {
     /// Returns the shard's attempt, or `None` if the shard is computed outside an agent, as in a test.
     fn attempt(&self) -> Option<&Attempt>;
 }
@@ -458,10 +458,9 @@ impl AgentHost for Bare {
     }
 }
 
-impl ShardBlobs {
-    /// Returns the blobs of a shard that runs on an agent.
-    pub(crate) fn of(host: &dyn AgentHost) -> Option<&ShardBlobs> {
-        host.attempt()?.blobs()
+impl<H: AgentHost> BlobHost for H {
+    fn shard_blobs(&self) -> Option<&ShardBlobs> {
+        self.attempt()?.blobs()
     }
 }
 

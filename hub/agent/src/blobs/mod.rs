@@ -19,6 +19,7 @@ pub(crate) use fetch::Prefetched;
 pub(crate) use forge_client::Upload;
 use forge_contract::adapter::{self, Fault};
 use forge_event::{Digest, FailureCode, JobId, ProjectId};
+use forge_kernels::host::Host;
 use forge_protocol::CachedBlobs;
 use forge_protocol::message::{BlobAccess, BlobGrant};
 use std::collections::VecDeque;
@@ -132,6 +133,12 @@ impl Blobs {
         let blobs = self.clone();
         self.runtime.spawn_blocking(move || digests.iter().for_each(|digest| blobs.cache.delete(digest)));
     }
+}
+
+/// A [`Host`] that may have an agent's cache behind it, from which files can be linked instead of copied.
+pub trait BlobHost: Host {
+    /// Returns the shard's blobs, or `None` if the shard has no access to a cache.
+    fn shard_blobs(&self) -> Option<&ShardBlobs>;
 }
 
 /// Access to the blobs that one shard may read and write.

@@ -1,7 +1,6 @@
 //! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF files for it in the sandbox.
 
 use crate::attempt::AgentHost;
-use crate::blobs::ShardBlobs;
 use crate::machine::disk;
 use crate::runner::netcdf::{Answer, INPUT, SLAB, SOURCE, unreadable};
 use crate::runner::{self, Action, LOG, Limits, STDOUT, SandboxPolicy, Scratch};
@@ -25,7 +24,7 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 /// # Errors
 /// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
 pub fn run(payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
-    let blobs = ShardBlobs::of(host).cloned();
+    let blobs = host.shard_blobs().cloned();
     let policy = super::policy_of(host);
     // The last input stays in its scratch directory, because its slabs are read one after another.
     let mut open: Option<(Digest, Scratch)> = None;

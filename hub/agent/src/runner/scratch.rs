@@ -4,8 +4,7 @@
 
 use super::message::WORK;
 use super::tree;
-use crate::attempt::AgentHost;
-use crate::blobs::ShardBlobs;
+use crate::blobs::{BlobHost, ShardBlobs};
 use crate::machine::disk::{self, split};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode, Resources};
@@ -66,8 +65,8 @@ impl Scratch {
     ///
     /// # Errors
     /// See [`Scratch::new`].
-    pub fn for_shard(host: &dyn AgentHost) -> Result<Scratch, Stop> {
-        Scratch::with_blobs(ShardBlobs::of(host), host.resources())
+    pub fn for_shard(host: &dyn BlobHost) -> Result<Scratch, Stop> {
+        Scratch::with_blobs(host.shard_blobs(), host.resources())
     }
 
     /// Like [`Scratch::for_shard`], given the blobs and the resources of the shard.

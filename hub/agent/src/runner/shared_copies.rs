@@ -7,8 +7,7 @@ use super::input_space::{Claim, InputSpace};
 use super::scratch::{remove_tree, unwritable};
 use super::staging::Permission;
 use super::{SharedInputs, parents, staging};
-use crate::attempt::AgentHost;
-use crate::blobs::ShardBlobs;
+use crate::blobs::{BlobHost, ShardBlobs};
 use forge_event::Digest;
 use forge_kernels::host::Stop;
 use forge_spec::encoding::encode;
@@ -61,7 +60,7 @@ impl SharedCopies {
         folder: &Path,
         has_write_bit: bool,
         space: &InputSpace,
-        host: &mut dyn AgentHost,
+        host: &mut dyn BlobHost,
     ) -> Result<SharedCopies, Stop> {
         let mut groups = BTreeMap::<&str, Vec<&InputFile>>::new();
         let leads_to_tasks = |folder: &&str| parents(inputs.prefix).any(|parent| parent == *folder);
@@ -71,7 +70,7 @@ impl SharedCopies {
         }
         // A task can lock a shared file, so projects share none. The key also says where the contents are stored,
         // because a client can claim a digest without having the file.
-        let project = ShardBlobs::of(host).map(ShardBlobs::project);
+        let project = host.shard_blobs().map(ShardBlobs::project);
         let mut copies = BTreeMap::new();
         let mut missing = Vec::new();
         let mut index = space.copies.lock().unwrap_or_else(PoisonError::into_inner);
@@ -154,7 +153,7 @@ impl SharedCopy {
     }
 
     /// Writes the copy, or waits for the task that is doing so. If that one fails, this one takes over.
-    fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn BlobHost) -> Result<(), Stop> {
         let _writer = loop {
             match self.writer.try_lock() {
                 Err(TryLockError::WouldBlock) => host.progress(0, 1)?,
@@ -170,7 +169,7 @@ impl SharedCopy {
         Ok(())
     }
 
-    fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn BlobHost) -> Result<(), Stop> {
         // All folders come first, so that no path can lead through one of the job's links.
         let empty_folders = files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(|file| file.path());
         let folders = files.iter().flat_map(|file| parents(file.path())).chain(empty_folders);

@@ -1,8 +1,7 @@
 //! Creates the file of an input, with its contents, its executable bit and its modification time.
 
 use super::scratch::unwritable;
-use crate::attempt::AgentHost;
-use crate::blobs::ShardBlobs;
+use crate::blobs::BlobHost;
 use crate::machine::disk::split;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
@@ -38,8 +37,8 @@ fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
 }
 
 /// Downloads the contents of these entries together, so that creating their files does not wait for each in turn.
-pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn AgentHost) -> Result<(), Stop> {
-    if let Some(blobs) = ShardBlobs::of(host) {
+pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn BlobHost) -> Result<(), Stop> {
+    if let Some(blobs) = host.shard_blobs() {
         blobs.fetch_files(entries.into_iter().filter_map(TreeEntry::stored).copied())?;
     }
     Ok(())
@@ -86,13 +85,13 @@ pub fn is_placeholder(file: &fs::Metadata) -> bool {
 ///
 /// # Errors
 /// If the blob cannot be read, the file cannot be written, or the digest does not match.
-pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn AgentHost) -> Result<File, Stop> {
+pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn BlobHost) -> Result<File, Stop> {
     if let Some(file) = try_copy(entry, path, has_write_bit, host)? {
         return Ok(file);
     }
     // The copy does not match its digest. The cached bytes may be corrupt, so verify them, download what is missing,
     // and try once more. A second mismatch means that the job has stated the wrong digest.
-    if let (Some(blobs), Some(stored)) = (ShardBlobs::of(host), entry.stored()) {
+    if let (Some(blobs), Some(stored)) = (host.shard_blobs(), entry.stored()) {
         blobs.distrust(&stored.digest)?;
         blobs.fetch([*stored])?;
     }
@@ -106,7 +105,7 @@ fn try_copy(
     entry: &TreeEntry,
     path: &Path,
     has_write_bit: bool,
-    host: &mut dyn AgentHost,
+    host: &mut dyn BlobHost,
 ) -> Result<Option<File>, Stop> {
     let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
     let mut file = File::create_new(path).map_err(unwritable)?;
@@ -115,7 +114,7 @@ fn try_copy(
     let mut buffer = Vec::new();
     for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {
         buffer.resize((part.end - part.start) as usize, 0);
-        let has_read = match ShardBlobs::of(host) {
+        let has_read = match host.shard_blobs() {
             Some(blobs) => blobs.read_excerpt(&stored.digest, part.start, &mut buffer)?,
             None => false,
         };

@@ -26,7 +26,7 @@ use super::tree::Identity;
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
 use super::workdir::Workdir;
-use crate::attempt::AgentHost;
+use crate::blobs::BlobHost;
 use forge_event::Digest;
 use forge_kernels::host::Stop;
 use forge_tasks::command::{ClientPaths, EntryKind, InputFile};
@@ -136,7 +136,7 @@ impl Workspace {
         limits: Limits,
         access: Access,
         inputs: SharedInputs<'_>,
-        host: &mut dyn AgentHost,
+        host: &mut dyn BlobHost,
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
         let cleans_container = isolation == Isolation::Container && !sandbox.policy().skips_container_cleanup;
@@ -243,7 +243,7 @@ impl Workspace {
         &mut self,
         inputs: SharedInputs<'_>,
         links: Vec<(String, String)>,
-        host: &mut dyn AgentHost,
+        host: &mut dyn BlobHost,
     ) -> Result<(), Stop> {
         let prefix = inputs.prefix;
         if let Some(folder) = prefix.strip_suffix('/') {
@@ -272,7 +272,7 @@ impl Workspace {
         &mut self,
         input: &InputFile,
         writable_folders: Option<&BTreeSet<String>>,
-        host: &mut dyn AgentHost,
+        host: &mut dyn BlobHost,
     ) -> Result<Identity, Stop> {
         // This only checks for cancellation.
         host.progress(0, 1)?;
@@ -316,7 +316,7 @@ impl Workspace {
         input: &InputFile,
         is_shared: bool,
         path: &Path,
-        host: &mut dyn AgentHost,
+        host: &mut dyn BlobHost,
     ) -> Result<(), Stop> {
         // A file that is added to a running worker is missing from the copy of its folder.
         if is_shared && let Some(copy) = self.shared_copies.locate(input.path()).filter(|copy| copy.exists()) {
@@ -410,7 +410,7 @@ impl Workspace {
     ///
     /// # Errors
     /// Fails if the input cannot be downloaded or written.
-    pub fn add_input(&mut self, input: &InputFile, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    pub fn add_input(&mut self, input: &InputFile, host: &mut dyn BlobHost) -> Result<(), Stop> {
         let staged = self.stage(input, None, host)?;
         if input.entry.kind != EntryKind::Folder {
             let inputs = if input.is_writable { &mut self.writable_inputs } else { &mut self.own_inputs };

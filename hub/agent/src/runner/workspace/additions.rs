@@ -1,7 +1,7 @@
 //! Adds new data files to the workspace of a running worker, so that saving a result does not cost it its state.
 
 use super::{SharedInputs, Workspace, parents, staged_bytes};
-use crate::attempt::AgentHost;
+use crate::blobs::BlobHost;
 use crate::runner::scratch::unwritable;
 use crate::runner::{staging, tree};
 use forge_kernels::host::Stop;
@@ -63,7 +63,7 @@ impl Workspace {
     ///
     /// # Errors
     /// Fails if an input cannot be downloaded or written.
-    pub fn add_shared_inputs(&mut self, inputs: SharedInputs<'_>, host: &mut dyn AgentHost) -> Result<bool, Stop> {
+    pub fn add_shared_inputs(&mut self, inputs: SharedInputs<'_>, host: &mut dyn BlobHost) -> Result<bool, Stop> {
         let Some(added) = self.additions_for(inputs) else { return Ok(false) };
         if inputs.is_workdir {
             self.fill_workdir(&added, host)?;
@@ -75,7 +75,7 @@ impl Workspace {
         Ok(true)
     }
 
-    fn add_read_only(&mut self, added: SharedInputs<'_>, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    fn add_read_only(&mut self, added: SharedInputs<'_>, host: &mut dyn BlobHost) -> Result<(), Stop> {
         staging::fetch(added.files.iter().map(|file| &file.entry), host)?;
         self.set_modes(added, Mode::from_raw_mode(0o755)).map_err(unwritable)?;
         for file in added.files {

@@ -1,7 +1,7 @@
 //! Stages and restores the inputs of a workspace that has a [`Workdir`]. In any other, these methods do nothing.
 
 use super::{Workspace, staged_bytes};
-use crate::attempt::AgentHost;
+use crate::blobs::BlobHost;
 use crate::runner::scratch::unwritable;
 use crate::runner::workdir::Workdir;
 use crate::runner::{staging, tree};
@@ -20,7 +20,7 @@ impl Workspace {
     ///
     /// # Errors
     /// Fails if an input cannot be downloaded or written.
-    pub fn fill_workdir(&mut self, files: &[InputFile], host: &mut dyn AgentHost) -> Result<(), Stop> {
+    pub fn fill_workdir(&mut self, files: &[InputFile], host: &mut dyn BlobHost) -> Result<(), Stop> {
         let Some(workdir) = &self.workdir else { return Ok(()) };
         let missing = Vec::from_iter(files.iter().filter(|file| !workdir.contains(file.path())));
         staging::fetch(missing.iter().map(|file| &file.entry), host)?;
@@ -53,7 +53,7 @@ impl Workspace {
     ///
     /// # Errors
     /// Fails if a file cannot be downloaded or written.
-    pub fn apply_changes(&mut self, invocation: &Invocation, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    pub fn apply_changes(&mut self, invocation: &Invocation, host: &mut dyn BlobHost) -> Result<(), Stop> {
         if self.workdir.is_none() {
             return Ok(());
         }

@@ -2,7 +2,7 @@
 //! links to them. Only where a task could change them does each workspace have its own.
 
 use super::{SharedInputs, Workspace, is_root, parents, protects_inputs};
-use crate::attempt::AgentHost;
+use crate::blobs::BlobHost;
 use crate::runner::request::Isolation;
 use crate::runner::scratch::unwritable;
 use crate::runner::shared_copies::SharedCopies;
@@ -20,7 +20,7 @@ use std::os::unix::fs::MetadataExt;
 
 impl Workspace {
     /// Downloads the inputs that all tasks share, and creates them or their mount points.
-    pub(super) fn stage_read_only(&mut self, inputs: SharedInputs<'_>, host: &mut dyn AgentHost) -> Result<(), Stop> {
+    pub(super) fn stage_read_only(&mut self, inputs: SharedInputs<'_>, host: &mut dyn BlobHost) -> Result<(), Stop> {
         let isolation = self.profile.isolation;
         if protects_inputs(isolation) {
             let folder = self.path.parent().expect("a scratch directory is inside a folder");

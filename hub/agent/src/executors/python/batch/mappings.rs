@@ -1,7 +1,6 @@
 //! Answers a worker's requests to map one of its job's objects.
 
 use super::{Batch, Interruption, Process};
-use crate::blobs::ShardBlobs;
 use forge_event::Digest;
 
 impl Batch<'_> {
@@ -10,7 +9,7 @@ impl Batch<'_> {
         let (name, bytes, mapped): (String, u64, Vec<String>) =
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
         let Ok(digest) = name.parse::<Digest>() else { return Ok(None) };
-        let Some(blobs) = ShardBlobs::of(self.capture.host) else { return Ok(None) };
+        let Some(blobs) = self.capture.host.shard_blobs() else { return Ok(None) };
         if !self.spec.objects.contains(&digest) || self.capture.host.blobs().bytes(&digest)? != bytes {
             return Ok(None);
         }

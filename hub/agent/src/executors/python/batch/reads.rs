@@ -43,7 +43,7 @@ impl Batch<'_> {
     /// Returns the first [`READ_BYTES_MAX`] bytes of the concatenated slices.
     fn read_slices(&self, slices: &[Slice]) -> Result<Vec<u8>, Interruption> {
         // Download more than the reply, because the worker will ask for the rest next.
-        if let Some(shard) = crate::blobs::ShardBlobs::of(self.capture.host) {
+        if let Some(shard) = self.capture.host.shard_blobs() {
             shard.fetch(slices.iter().copied().take(FETCHED_SLICES_MAX))?;
         }
         let mut reply = Vec::new();
