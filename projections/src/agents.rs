@@ -2,6 +2,19 @@
 //!
 //! How busy and how fast an agent is belongs to the [`scheduler`](crate::scheduler), and how far it is trusted to
 //! [`verification`](crate::verification).
+//!
+//! A *provider* owns agents and earns their credits. An agent *enrols* once, with an enrolment token, and then has a
+//! *session* for each connection to a node. The agent's *epoch* numbers its sessions. Further terms in this file:
+//!
+//! * An *anchor* is an agent that the operator trusts to settle disputes about results.
+//! * A *fleet* agent (`is_fleet`) has enrolled with a reusable token, which stays in the state while such agents do.
+//! * A *loss* is a recent disconnect. Losses are tracked in order to pause all leases if every agent is lost at once.
+//! * An *absence* says how long an offline agent stays in the state, before it is *forgotten* (removed).
+//! * A *draining* agent keeps its leases, but gets no new ones.
+//! * A *pool* starts *machines* on demand. Each machine has a single-use token, with which its agent enrols.
+//!
+//! A *fact* is an event that reports something from outside. The `admit` functions check a fact before it enters the
+//! log, so that applying it cannot fail.
 
 mod absences;
 mod enrolments;
@@ -312,6 +325,8 @@ impl Agents {
         let current = self.require(e.agent)?.epoch;
         ensure(e.epoch == current + 1, || Rejection::StaleEpoch { agent: e.agent, current })?;
         ensure((1..=CPUS_MAX).contains(&e.cpus), || Rejection::out_of_range("/cpus", "must be between 1 and 4096"))?;
+        // `crashed` has the leases that were running when the agent's previous process crashed, and `held` has those
+        // that the agent kept running while it was disconnected.
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
             Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
         })?;
@@ -355,8 +370,10 @@ impl Agents {
                 self.by_key.rekey(&e.replaces, e.public_key);
             }
             Event::AgentJoined(e) => {
+                // The new session replaces any that is still on record, and the agent no longer counts as lost.
                 self.end_session(e.agent);
                 self.end_loss(e.agent);
+                // If all leases are paused, this connection shows that the hub can be reached again.
                 let lost = self[e.agent].lost;
                 self.losses.note_connection(lost, now);
                 let agent = self.agent_mut(e.agent);
@@ -371,6 +388,7 @@ impl Agents {
                 self.anchors.set_member(e.agent, is_anchor);
                 self.sessions.insert((e.node, e.agent));
             }
+            // The hub has refused a session to the agent's release. Keep the release and the reason.
             Event::AgentRejected(e) => {
                 let agent = self.agent_mut(e.agent);
                 agent.capabilities.release.clone_from(&e.release);
@@ -422,14 +440,16 @@ impl Agents {
         self.agent_mut(id).lost = Some(lost);
     }
 
-    /// Removes an agent that is offline and not an anchor.
+    /// Removes an agent from the state, with its entries in the indexes. The agent must be offline and not an anchor.
     pub(crate) fn forget(&mut self, id: AgentId) {
         self.end_loss(id);
         let agent = self.agents.remove(&id).expect("only enrolled agents are forgotten");
         self.by_key.remove(&agent.public_key);
+        // A reusable token counts its agents, and can be removed only once none of them is left.
         if agent.is_fleet {
             self.enrolments.forget_agent(agent.enrolment);
         }
+        // The agent is gone, so no deadline or job has to keep it any more.
         self.absences.set(id, None);
         *self.agent_counts.get_or_default(agent.provider) -= 1;
     }
@@ -462,6 +482,9 @@ impl Agents {
 }
 
 /// Returns whether the names and lists that describe a machine are within their limits, and the lists are sorted.
+///
+/// `names` are single names, such as the host's. `commands` is what the machine's owner allows: a list of projects, and
+/// secrets and volumes as pairs of a project and a name. The order of those pairs is not checked.
 fn are_bounded<'a>(
     names: impl Iterator<Item = &'a String>,
     software: &'a [String],

@@ -1,4 +1,13 @@
 //! The hub's own nodes, the current leader, its clocks and its outages.
+//!
+//! A *node* is one server of the hub. It joins with an *invite*, a single-use token, and is a *member* until it is
+//! removed. Each node copies the log into its own *archive*, in consecutive *segments*. Old events can be *pruned*
+//! (deleted) once they have been archived and exported. A *recovery* restarts the cluster from one node's log, and
+//! begins a new *incarnation*, which is identified by the event index at which the log resumes.
+//!
+//! Leases run on the *lease clock*, which stops during the hub's outages, and a `Deadline` is a reading of it. A *fact*
+//! is an event that reports something from outside. The `admit` functions check a fact before it enters the log, so
+//! that applying it cannot fail.
 
 mod timeline;
 mod versions;
@@ -29,8 +38,11 @@ pub const SUSPENSION: DurationMs = DurationMs(60_000);
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Now {
     pub index: EventIndex,
+    /// The date, from the leader's wall clock.
     pub at: Timestamp,
+    /// The monotonic time, which keeps running during outages.
     pub elapsed: Elapsed,
+    /// The reading of the lease clock.
     pub lease: Deadline,
 }
 
@@ -216,7 +228,7 @@ impl Cluster {
         self.timeline.time_of(deadline)
     }
 
-    /// Returns the deadline that passes at `at`.
+    /// Returns the reading of the lease clock at the date `at`, which is also the deadline that passes then.
     pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
         self.timeline.deadline(at)
     }
@@ -346,12 +358,15 @@ impl Cluster {
         let index = now.index;
         match event {
             Event::ClockRead(_) => {}
+            // This event is the *barrier* of an upgrade: no leader appends to the old format after it.
             Event::UpgradeStarted(e) => self.versions.set_barrier(e, index),
+            // A stalled leader is working again. The time since the last batch must not count against leases.
             Event::LeaderResumed(_) => {
                 self.timeline.skip_outage();
                 self.end_outage(now);
             }
             Event::LeaderStarted(e) => {
+                // Unless this is the cluster's first leader, the time since the last batch counts as an outage.
                 if self.leader.is_some() {
                     self.timeline.skip_outage();
                     self.end_outage(now);
@@ -370,6 +385,7 @@ impl Cluster {
             Event::ClusterRecovered(e) => {
                 self.incarnation = e.incarnation;
                 self.recovered_at = e.wall;
+                // A recovery abandons any upgrade that was under way, and leaves the recovered node as the only member.
                 self.versions.lift_barrier();
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
                 for id in others {
@@ -386,6 +402,7 @@ impl Cluster {
                     self.node_mut(id).archived_upto = e.last;
                 }
             }
+            // The event records digests of the state as it was after event `upto`.
             Event::StateRooted(e) => self.rooted_upto = e.upto,
             other => unreachable!("{} is not an event about the cluster", other.name()),
         }
@@ -405,6 +422,7 @@ impl Cluster {
             public_key: e.public_key,
             removed: false,
             lost: None,
+            // The new node can never receive pruned events, so its archive starts after them.
             archived_upto: self.pruned.last,
         };
         self.nodes.insert(e.node, node);

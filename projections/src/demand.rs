@@ -1,4 +1,9 @@
 //! What a shard demands of the agent that runs it.
+//!
+//! A `Demand` starts as the requirements that the client has given for the whole job, and is then raised to what the
+//! job's *adapter*, the code that plans its kind of job, estimates for one stage. A shard is a *task* if it runs the
+//! client's own program. A task runs *in place* if it works directly in the submitter's folder on a shared disk. GPUs
+//! are counted in thousandths of a device (`permille`).
 
 use crate::adapter::UserFolder;
 use alloc::string::{String, ToString};
@@ -87,6 +92,7 @@ impl Demand {
         required.cpus = required.cpus.max(estimate.cpus);
         required.memory_bytes = required.memory_bytes.max(round_up(estimate.memory_bytes));
         required.disk_bytes = required.disk_bytes.max(round_up(estimate.disk_bytes));
+        // Raise the amount of GPUs to the estimate, and keep the model that the job has asked for, if any.
         let gpus = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
         if estimate.gpu_permille > required.resources().gpu_permille {
             required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
@@ -94,6 +100,7 @@ impl Demand {
         // Only tasks run the client's own code, so only they need an agent's consent.
         let are_tasks = demand.consent.is_some();
         let are_short = shard_cost_ns <= SHORT_SHARD_NS_MAX && !are_tasks;
+        // Short shards may be sent ahead to wait in an agent's queue. All others reserve their resources.
         demand.sharing = demand.sharing_if(are_short);
         demand
     }

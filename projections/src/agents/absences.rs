@@ -34,7 +34,7 @@ impl Absences {
         self.by_job.of(job).copied().collect()
     }
 
-    /// Sets how long an offline agent stays in the state. With `None`, it stays indefinitely.
+    /// Sets how long an offline agent stays in the state. With `None`, its removal is no longer scheduled.
     pub fn set(&mut self, id: AgentId, kept: Option<Kept>) {
         let old = match kept {
             Some(kept) => self.kept.insert(id, kept),

@@ -1,4 +1,9 @@
 //! Enrolment tokens. The state has only their digests.
+//!
+//! An agent presents a token once, in order to join a provider's agents. A token is *reusable* unless it is limited to
+//! one use, and *spent* once it has reached its limit. A token *ends* when it is spent, revoked or expired. A day after
+//! its end it is *forgotten* (removed from the state), but a reusable token stays while any of its agents do. An
+//! *anchor* is an agent that the operator trusts to settle disputes about results.
 
 use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
@@ -152,7 +157,7 @@ impl Enrolments {
         }
     }
 
-    /// Counts a use, and returns whether the token is reusable.
+    /// Counts an agent's enrolment with the token `id` at time `at`, and returns whether the token is reusable.
     pub(super) fn record_use(&mut self, id: EventIndex, at: Timestamp) -> bool {
         let enrolment = self.enrolment_mut(id);
         enrolment.use_count += 1;
@@ -163,6 +168,7 @@ impl Enrolments {
         if enrolment.is_spent() {
             self.end_by(id, at);
         }
+        // This also cancels a scheduled removal, if a reusable token has just gained its only agent.
         self.schedule_removal(id);
         is_reusable
     }
@@ -178,6 +184,7 @@ impl Enrolments {
         self.end_by(id, at);
     }
 
+    /// Removes a token from the state and from the indexes.
     pub(super) fn forget(&mut self, id: EventIndex) {
         // The token may be gone already: a pool's machine removes its token when it ends, which can be after the token
         // has expired and been forgotten.

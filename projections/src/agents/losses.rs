@@ -1,6 +1,10 @@
 //! Distinguishes the loss of all agents at once, which is probably the hub's fault, from individual failures.
 //!
 //! Source: the node lifecycle controller of Kubernetes, which stops evicting pods while all nodes are unreachable.
+//!
+//! A *loss* is the end of an agent's session. An agent is *missing* if it was lost recently while it had work, and has
+//! not returned. When the last connected agent is lost and some are missing, the *lease clock* is paused, so that no
+//! lease expires. A `Deadline` is a reading of that clock, whereas `Elapsed` time keeps running during a pause.
 
 use super::Lost;
 use crate::cluster::{Deadline, Now};

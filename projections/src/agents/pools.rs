@@ -1,4 +1,13 @@
 //! Pools and their machines. The rules in `rules/pools` decide when machines start and end.
+//!
+//! A *pool* is a provider's source of agents, such as a Slurm partition. A process (the *runner*) *polls* the hub with
+//! the pool's settings (its `spec`), and has an *engine*, such as Slurm, start the machines that the hub requests. A
+//! *machine* is one such allocation, and is *pending* until its agent has enrolled. A *sample* describes what a
+//! machine's agent has offered. A *setback* records that a machine was of no use, and makes the pool wait (*back off*)
+//! before it starts more.
+//!
+//! Pools and machines are identified by the index of the event that created them. Comparing a machine's ID with another
+//! event index therefore tells whether the machine was requested before or after that event.
 
 use super::samples::{Sample, Samples};
 use crate::cluster::Now;
@@ -145,6 +154,7 @@ impl Pool {
                     current.trouble = trouble;
                 }
             }
+            // This is a new setback. Its backoff is twice that of the previous one, or else the minimum.
             earlier => {
                 let doubled_ms = earlier.as_ref().map_or(0, |earlier| earlier.backoff.0 * 2);
                 let backoff = DurationMs(doubled_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX));
@@ -155,6 +165,7 @@ impl Pool {
 
     /// Remembers what a machine's agent offers, or records a setback if that is less than the pool has declared.
     fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
+        // A writable volume is also listed by its absolute path. Those entries are not counted.
         let volume_count =
             |offer: &CommandConsent| offer.volumes.iter().filter(|(_, name)| !name.starts_with('/')).count();
         // A machine that lacks the declared GPU counts as a failure, and not as evidence that the pool has no GPUs.
@@ -165,7 +176,8 @@ impl Pool {
         } else if volume_count(&sample.capabilities.commands) < volume_count(&self.spec.commands) {
             self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
-            // A sound machine that was requested after the setback clears it, unless the trouble was a lack of work.
+            // The machine is sound, and was requested under the current spec. If it was also requested after the
+            // setback, it clears the setback, unless the trouble was a lack of work.
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
             self.samples.add(sample);
         }
@@ -243,7 +255,8 @@ impl Pools {
         self.by_expiry.first().copied()
     }
 
-    /// Checks a poll: a new pool must be within its provider's limit, and a live one must keep its runner.
+    /// Checks a poll. A new pool must be within its provider's limit. A *live* pool, which is neither stopped nor
+    /// offline, must keep its runner.
     pub(super) fn admit(&self, e: &PoolPolled) -> Admitted {
         check_bounds(e)?;
         let Some(pool) = self.named(e.provider, &e.name).map(|id| &self[id]) else {
@@ -307,7 +320,7 @@ impl Pools {
         self.update(id, |pool| pool.is_offline = true);
     }
 
-    /// Removes a pool, and returns its machines.
+    /// Removes a pool and its machines from the state, and returns the IDs of those machines.
     pub(super) fn forget(&mut self, id: EventIndex) -> Vec<EventIndex> {
         let pool = self.pools.remove(&id).expect("only known pools are forgotten");
         self.by_name.remove(&(pool.provider, pool.name.clone()));
@@ -336,6 +349,9 @@ impl Pools {
 
     /// Lets a pool learn what its newly connected agent offers. Returns false if the agent's token belongs to no pool's
     /// machine.
+    ///
+    /// `token` is the agent's enrolment token. `lifetime` is how long the agent's process lives in all, if that is
+    /// limited. The sample has it in place of the time that is left, because the pool's next machine starts afresh.
     pub(crate) fn record_session(
         &mut self,
         token: EventIndex,
@@ -351,9 +367,11 @@ impl Pools {
         true
     }
 
-    /// Removes a machine in answer to a poll of the current batch.
+    /// Removes a machine in answer to a poll of the current event batch, and updates the pool's setback according to
+    /// how the machine has ended.
     pub(super) fn end_machine(&mut self, e: &MachineEnded, now: Now) {
         let poll = &self.polls[&e.pool];
+        // The engine's error message applies only to a machine that the poll lists as failed.
         let failure = if poll.failed.binary_search(&e.machine).is_ok() { poll.failure.clone() } else { None };
         let machine = self.machines.remove(&(e.pool, e.machine)).expect("only known machines end");
         self.owners.remove(&e.machine);
@@ -372,6 +390,7 @@ impl Pools {
                     Some(setback) if e.machine < setback.since => setback.retry_at = now.elapsed,
                     setback => *setback = None,
                 },
+                // The machine was still pending and no longer needed, which says nothing about the pool's health.
                 MachineEnd::Withdrawn => {}
             }
         });

@@ -236,19 +236,22 @@ impl ResultChains {
 
     /// Adds one undecided result per shard to the agent's chain. The agent has until `deadline` to sign them.
     ///
-    /// `tasks` is the adapter of the job, if that has tasks.
+    /// `tasks` is the adapter of the job, if the job runs the client's own programs.
     pub(crate) fn append(&mut self, e: &ResultReceived, tasks: Option<&dyn TaskAdapter>, deadline: Deadline, now: Now) {
         self.notes.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
         let chain = self.chain_mut(e.agent);
         // A run is one result that the next `run.count` shards all have.
         let mut shards = e.shards.iter();
         for run in &e.results {
+            // A task's result can have an attachment (small logs and files), which is stored in a blob. Write the
+            // attachment's `place` into the bytes that are kept.
             let inline: Option<Arc<[u8]>> = match (run.inline.as_deref(), run.place.zip(tasks)) {
                 (Some(result), Some((place, tasks))) => Some(tasks.place(result, place).into()),
                 (result, _) => result.map(Into::into),
             };
             for shard in shards.by_ref().take(run.count as usize) {
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
+                // `run.question` is the digest of the assignment.
                 chain.head = signing::extend(&chain.head, lease, &run.digest, run.question);
                 chain.unsigned.push_back(UnsignedResult {
                     lease,
@@ -266,6 +269,9 @@ impl ResultChains {
     }
 
     /// Sets the outcome of the `count` oldest undecided results, and returns the event that received them.
+    ///
+    /// The results must all come from one delivery by `agent`, and so have the same deadline. `first_lease` is the
+    /// lease of the oldest one, and serves only to check that the caller has the right results.
     pub(crate) fn decide(&mut self, agent: AgentId, first_lease: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
         // The drain removes all `count` entries, although only the first is read.
         let (sender, first) =
@@ -277,6 +283,7 @@ impl ResultChains {
             let result = chain.result_mut(position);
             assert!(result.outcome == Outcome::Undecided, "a result must be decided only once");
             result.outcome = outcome;
+            // Only a plain `Accepted` result is folded later, so the bytes of any other can be dropped.
             if outcome != Outcome::Accepted {
                 result.inline = None;
             }
@@ -292,8 +299,10 @@ impl ResultChains {
         received
     }
 
-    /// Records which accrual pays for some results that were accepted in the current batch.
+    /// Links results that were accepted in the current batch to `accrual`, the transfer of credits that pays for them.
+    /// Signing or voiding a result later finds the payment through that link.
     pub(crate) fn mark_paid(&mut self, job: JobId, paid: &PaidResults, accrual: TransferId) {
+        // The results have just arrived, so they are near the end of the queue.
         let newest_first = self.chain_mut(paid.agent).unsigned.iter_mut().rev();
         let unpaid = newest_first.filter(|result| {
             result.lease.job == job
@@ -331,6 +340,8 @@ impl ResultChains {
     }
 
     /// Removes and returns the results that a signature covers, oldest first.
+    ///
+    /// Those are all unsigned results up to and including position `e.upto`.
     pub(crate) fn sign(&mut self, e: &ResultsSigned) -> Vec<UnsignedResult> {
         let chain = self.chain_mut(e.agent);
         let count = (e.upto - chain.signed) as usize;

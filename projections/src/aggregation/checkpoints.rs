@@ -3,6 +3,9 @@
 //! A checkpoint is the result of the first cells of an attempt, checked and signed like any other result. The latest
 //! one is kept while the attempt runs. If the attempt is lost, `shard.resumed` folds the checkpoint and the next
 //! attempt starts after it.
+//!
+//! A *cell* is the smallest unit of work, and a shard is a range of cells. To *fold* a result is to merge it into the
+//! running aggregate from which the job's result is computed.
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;

@@ -95,6 +95,9 @@ impl Aggregation {
     }
 
     /// Folds the same result from one agent for each of some shards of a stage.
+    ///
+    /// `id` is the job and the number of the stage. A shard is *resumed* if a checkpoint of its first cells has been
+    /// folded already, so that `result` covers only its remaining cells.
     pub(crate) fn fold(
         &mut self,
         id: (JobId, u16),

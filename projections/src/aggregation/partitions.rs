@@ -3,6 +3,11 @@
 //! A result cannot be subtracted from an accumulator: a minimum does not say what it would be without one of its
 //! values. A stage therefore has several accumulators, called partitions, and all of an agent's results go into one of
 //! them. Recalling an agent's results drops its partition, and every shard in that partition is run again.
+//!
+//! An *accumulator* is a running aggregate of a stage's results, and to *fold* a result is to merge it in. A stage that
+//! has room for fewer than two partitions uses only its `shared` accumulator. A shard is *resumed* if an earlier
+//! attempt's checkpoint has been folded already. An agent's *contribution* counts its results in one partition, and how
+//! many of them are *unchecked*: not confirmed by a second computation.
 
 use super::stored_accumulator::StoredAccumulator;
 use crate::adapter::Accumulator;
@@ -98,8 +103,11 @@ impl StageAccumulators {
     }
 }
 
-/// Returns how many partitions fit into `free_bytes`, at least 1, and an upper bound on their memory.
+/// Returns a stage's number of partitions, at least 1, and an upper bound on their memory in bytes.
+///
+/// The partitions may use only a share of `free_bytes`. `accumulator_bytes` is the size of one accumulator.
 fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u16, u64) {
+    // Each partition also records which shards it contains.
     let index_bytes = shard_count * SHARD_BYTES;
     let bytes_per_partition = accumulator_bytes.saturating_add(PARTITION_BYTES);
     let budget_bytes = (free_bytes / MEMORY_DIVISOR).saturating_sub(index_bytes);
@@ -164,6 +172,8 @@ impl Accumulators {
     }
 
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
+    ///
+    /// That is a partition other than the agent's own. Returns `None` if the stage has no such partition.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
         let own_number = self.agents.get(&(stage, agent)).copied();
         // Take the partition after the agent's own, and wrap around at the end of the stage.
@@ -175,8 +185,12 @@ impl Accumulators {
         if own_number == Some(*number) { None } else { Some(&partition.accumulator) }
     }
 
-    /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
+    /// Adds a stage's empty accumulators, and reserves the memory for its partitions.
+    ///
+    /// `free_bytes` is the project's free accumulator memory before any partitions. What the partitions of the
+    /// project's other stages have reserved is subtracted here.
     pub(crate) fn add_stage(&mut self, project: ProjectId, id: StageId, stage: BoundStage<'_>, free_bytes: u64) {
+        // A small accumulator counts only as the fixed overhead of its partition.
         let bytes_per_accumulator = if stage.reducer.is_none_or(|reducer| reducer.accumulators_are_small()) {
             0
         } else {
@@ -210,8 +224,10 @@ impl Accumulators {
         contributions.map(|(agent, contribution)| (agent, contribution.shard_count)).collect()
     }
 
-    /// Folds one result for each of `shards`. If `is_resumed`, there is one shard, and it goes where its earlier cells
-    /// are.
+    /// Folds the same `result` from `agent` once for each of `shards`, and adds them to the agent's contribution.
+    ///
+    /// They go into the agent's own partition. If `is_resumed`, there is one shard, and it goes into the partition that
+    /// has its earlier cells instead.
     pub(super) fn fold(
         &mut self,
         id: StageId,
@@ -229,6 +245,7 @@ impl Accumulators {
             partition_number = *earlier_partition;
         }
         let contribution = self.contributions.get_or_default(((id, partition_number), agent));
+        // The rest of a resumed shard does not count as a whole shard, but is unchecked like any other result.
         if !is_resumed {
             contribution.shard_count += shards.len() as u64;
         }
@@ -240,16 +257,21 @@ impl Accumulators {
                 let accumulator = StoredAccumulator::new(stage.new_accumulator());
                 Arc::new(Partition { accumulator, shards: ShardSet::default() })
             }));
+            // Record the shards as ranges of consecutive numbers, so that a recall knows which ones to run again.
             for run in shards.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
                 partition.shards.insert(Run { first: run[0], last: run[run.len() - 1] });
             }
             &mut partition.accumulator
         };
         let accumulator = accumulator.decoded_mut(|bytes| stage.decode_accumulator(bytes));
+        // `local` converts a shard's index within the job to its index within the stage.
         accumulator.fold_many(&mut shards.iter().map(|shard| stage.stage.local(*shard)), result);
     }
 
     /// Returns an agent's partition, giving it a vacant one or the next in round-robin order if it has none.
+    ///
+    /// A partition is *vacant* if its agent has been removed or suspended. Reusing it first keeps dishonest agents that
+    /// enrol again and again from spoiling every partition.
     fn partition_of(&mut self, id: StageId, agent: AgentId) -> u16 {
         if let Some(number) = self.agents.get(&(id, agent)) {
             return *number;
@@ -265,10 +287,11 @@ impl Accumulators {
         number
     }
 
-    /// Drops every accumulator that holds results of an agent, and returns their shards and authors.
+    /// Drops every accumulator that holds results of an agent. Returns the shards that were in them, and how many whole
+    /// shards each agent had contributed to them.
     ///
     /// The shards are `None` if that was the stage's only accumulator, which does not record its shards. `is_leaving`
-    /// marks the agent's partition as vacant.
+    /// marks the agent's partition as vacant, so that the next agent that is new to the stage gets it.
     pub(crate) fn recall(
         &mut self,
         id: StageId,
@@ -288,6 +311,7 @@ impl Accumulators {
             self.agents.take_of(id);
             return (None, self.take_contributions(id, [0]));
         }
+        // An agent can have results outside its own partition, where it has finished resumed shards.
         let numbers = self.partitions.of(id).map(|(number, _)| *number);
         let tainted_numbers: Vec<u16> =
             numbers.filter(|number| self.contributions.contains(&((id, *number), agent))).collect();

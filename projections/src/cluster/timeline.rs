@@ -118,7 +118,9 @@ impl Timeline {
     /// A leader discards a batch that stays empty, so without a jump, two steps have the same outcome as one.
     pub(crate) fn advance(&mut self, now: Clocks) {
         assert!(now.elapsed >= self.now.elapsed, "the elapsed time must not go backwards");
+        // An offset is the date minus the elapsed time, so it changes only when the wall clock jumps.
         if now.offset_ms() != self.now.offset_ms() {
+            // If no earlier jump is still waiting for confirmation, the date before this jump is the confirmed one.
             if now.elapsed >= self.confirms_at {
                 self.confirmed_offset_ms = self.now.offset_ms();
             }
@@ -127,6 +129,7 @@ impl Timeline {
             self.confirmed_offset_ms = self.confirmed_offset_ms.min(now.offset_ms());
             self.confirms_at = now.elapsed.after(CONFIRMATION_TIME);
         }
+        // Raise the lease clock's offset by the time that has passed, so that the clock stands still.
         if self.is_paused {
             self.stopped_ms += now.elapsed.since(self.now.elapsed).0;
         }

@@ -4,6 +4,14 @@
 //! the list of chunks. This is how the leader's speculative state, the committed state and snapshots share memory.
 //!
 //! Chunk boundaries depend on the history of the map, so nothing observable depends on them.
+//!
+//! A *chunk* holds up to 64 consecutive items, and `firsts` has the first key of each chunk. A chunk also caches two
+//! things, which a write has to update or clear:
+//!
+//! * `bound` summarises the chunk's values, for example by their minimum, so that a search can skip the chunk.
+//! * `groups` has the digests of the *digest groups* that start in the chunk. A digest group is a run of consecutive
+//!   items that are hashed together for the map's digest. One starts at the map's first key, and at every key with a
+//!   certain hash, so a group can extend into later chunks.
 
 mod range;
 mod root;
@@ -198,6 +206,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
 
     /// Sets the value of a key, and returns the previous one.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        // Try the position where the last lookup ended, which saves the search if it has this key.
         if let Some((chunk, item)) = self.find_at_hint(&key) {
             return Some(core::mem::replace(&mut self.items_mut(chunk).values[item], value));
         }
@@ -208,6 +217,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
             Some((Ok(item), _)) => {
                 return Some(core::mem::replace(&mut self.items_mut(chunk_index).values[item], value));
             }
+            // The map is empty.
             None => self.insert_chunk(0, alloc::vec![key], alloc::vec![value]),
             // The key comes after a full last chunk. Starting a new one keeps the chunks full when keys ascend.
             Some((Err(CHUNK_ITEMS_MAX), _)) if chunk_index + 1 == self.chunks.len() => {
@@ -254,6 +264,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         let items = self.items_mut(chunk_index);
         items.keys.remove(item_index);
         let value = items.values.remove(item_index);
+        // No chunk may be empty.
         let Some(first_key) = items.keys.first() else {
             self.remove_chunk(chunk_index);
             return Some(value);
@@ -261,6 +272,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         if item_index == 0 {
             Arc::make_mut(&mut self.firsts)[chunk_index] = first_key.clone();
         }
+        // Merge the next chunk into this one if both have become small.
         if self
             .chunks
             .get(chunk_index + 1)
@@ -275,6 +287,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         Some(value)
     }
 
+    /// Removes a chunk and its entry in `firsts`, and returns the chunk. It leaves `len` to the caller.
     fn remove_chunk(&mut self, chunk_index: usize) -> Chunk<K, V, S> {
         Arc::make_mut(&mut self.firsts).remove(chunk_index);
         let chunks = Arc::make_mut(&mut self.chunks);
@@ -370,6 +383,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     ) -> impl Iterator<Item = (&K, &V)> {
         let (first, last) = range.into_inner();
         let chunks = self.chunks.get(self.chunk_of(&first)..=self.chunk_of(&last)).unwrap_or_default();
+        // A chunk without a cached bound cannot be ruled out.
         let promising = chunks.iter().filter(move |chunk| chunk.bound.as_ref().is_none_or(may_match));
         let items = promising.flat_map(move |chunk| {
             let Items { keys, values } = &*chunk.items;
@@ -383,6 +397,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     /// Samples the items whose keys are at most `last`: the first `count`, and up to `count` more from a random
     /// position, so that every item gets its turn. Returns them in ascending order, and whether any were left out.
     pub fn sample(&self, last: &K, count: usize, mut random: Random) -> (Vec<(K, V)>, bool) {
+        // Count the items whose keys are at most `last`.
         let (whole_chunks, rest) = self.chunks.split_at(self.chunk_of(last));
         let in_last_chunk = rest.first().map_or(0, |chunk| chunk.items.keys.partition_point(|key| key <= last));
         let total = whole_chunks.iter().map(Chunk::len).sum::<usize>() + in_last_chunk;

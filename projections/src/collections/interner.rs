@@ -1,4 +1,7 @@
 //! Reference-counted interning.
+//!
+//! Equal values are stored once, and are referred to by the number of their *slot* in a table. Each slot has a value
+//! and the count of references to it.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;

@@ -1,4 +1,8 @@
 //! A run-length encoded set of shards.
+//!
+//! A *run* is a range of consecutive shards that includes both its `first` and its `last`. The set maps the first shard
+//! of each run to its last, and no two stored runs overlap or are adjacent. `floor(shard)` finds the last stored run
+//! that starts at or before `shard`.
 
 use super::CowMap;
 use forge_event::{Run, Runs, ShardIndex};

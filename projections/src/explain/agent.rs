@@ -1,4 +1,8 @@
 //! Explains why an agent is or is not receiving work.
+//!
+//! A `Why` is a reason code, the event since which that reason applies, and a headline for people. A *worker* is the
+//! scheduler's record of an agent. A shard is *pending* while it waits to be assigned, and its *demand* is what it
+//! requires of an agent.
 
 use super::supply::OBJECTION_SEARCHES_MAX;
 use super::{Audience, Explainer};
@@ -16,6 +20,7 @@ impl Explainer<'_> {
     pub fn agent(&self, id: AgentId, audience: Audience) -> Option<Explanation> {
         let agent = self.agents.get(id)?;
         let mut why = self.why_agent(id, agent, audience);
+        // Add the projects in which other agents have outvoted this one. A client is not told which they are.
         for (project, outvoted) in self.scheduler.workers().outvotes(id) {
             if !audience.sees_agents() {
                 why.headline += ". It was outvoted in a project, and gets only verified work there";
@@ -122,6 +127,7 @@ impl Explainer<'_> {
             };
             let headline = match self.scheduler.leases().of(id).iter().map(|grant| grant.deadline).min() {
                 None => "The agent is offline and holds no leases".into(),
+                // A deadline never passes while the lease clock is paused for an outage.
                 Some(earliest_deadline) if self.cluster.timeline().passes_at(earliest_deadline).is_none() => {
                     format!("The agent is offline and holds {} leases, which are paused", worker.leases)
                 }
@@ -153,6 +159,7 @@ impl Explainer<'_> {
             return Why { suggestions, ..Why::new(Reason::Draining, since, format!("{state}. {cause}")) };
         }
         if worker.free_leases() == 0 {
+            // An agent that has reported a shortage of some resource gets fewer leases for a while.
             if let Some(shortage) = worker.shortage {
                 return super::waiting::why_short("The agent", shortage, "shard");
             }
@@ -191,12 +198,15 @@ impl Explainer<'_> {
         }
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
         let leases = worker.leases;
+        // The window is the number of prefetched shards that the agent may hold.
         let window = worker.window;
         let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
+        // The agent meets such a job's demand, but the rules object to giving it the job's next shard.
         let is_avoided = |job: &JobId| {
             let next = self.scheduler.work(*job).and_then(JobWork::next_shard);
             next.is_some_and(|shard| objections(self.0, (*job, shard), &demand_of(*job))(id).is_some())
         };
+        // A lease is set aside while its agent builds the job's software.
         let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
         let (code, headline) = match (pending.len(), matching.len()) {
             _ if builds_any && matching.iter().all(is_building) => {

@@ -12,6 +12,8 @@ impl Explainer<'_> {
     pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
         let first_unfunded = self.jobs.first_unfunded(job.project());
+        // `reservation` returns the credits that the job needs next, or why it cannot have them. A project funds its
+        // jobs in order, so even an affordable job may have to wait.
         match reservation(self, id) {
             Err(failure) => {
                 let verb = if job.funding.is_some() { "continue" } else { "be admitted" };

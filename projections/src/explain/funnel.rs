@@ -1,4 +1,7 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free CPU".
+//!
+//! A *demand* is what a shard requires of its agent, and each requirement in it is a *condition* with a filter of its
+//! own. An agent is *avoided* if it meets the demand, but the rules object to giving it this shard.
 
 use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, Why};
 use super::{Audience, Explainer};
@@ -23,9 +26,12 @@ enum Readiness {
 
 impl Explainer<'_> {
     /// Adds what takes a scan of all agents to the reason why a shard is pending, unless the agents have no part in it.
+    ///
+    /// It adds the funnel, a list of agents, and suggestions for requirements to relax.
     pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, audience: Audience) {
         use Reason::*;
         let job = &self.jobs[id.job];
+        // A `Stop` holds back the whole job, as a pause or a lack of credits does.
         if Stop::of(job).is_some()
             || matches!(
                 why.code,
@@ -71,6 +77,7 @@ impl Explainer<'_> {
             for count in remaining_counts[..=last_passed].iter_mut() {
                 *count += 1;
             }
+            // List offline agents, and connected ones that pass at least the first condition.
             if audience.sees_agents() && (last_passed >= conditions_start || agent.session.is_none()) {
                 let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
                 let excluded_by = unmet.map(|condition| condition.name.as_str());
@@ -99,6 +106,7 @@ impl Explainer<'_> {
     /// Returns the agents that cannot run a new job with this demand, each with the first filter that it fails.
     pub fn mismatches(&self, demand: &Demand) -> impl Iterator<Item = (AgentId, Mismatch)> {
         let conditions = self.scheduler.workers().conditions_of(demand);
+        // `codes[i]` is the mismatch of an agent whose last passed filter is `i`. One that passes them all has none.
         let mut codes = alloc::vec![Mismatch::Offline];
         codes.extend(conditions.iter().map(|condition| condition.code));
         codes.push(Mismatch::Draining);

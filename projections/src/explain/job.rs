@@ -1,4 +1,8 @@
 //! Explains the state of a job.
+//!
+//! A `Why` is a reason code, the event since which that reason applies, and a headline for people. A finished job is
+//! *recalled* if its results rest on an agent that has since been found wrong. An *anchor* is an agent that the
+//! operator trusts.
 
 use super::{Audience, Cost, Explainer, Explanation, Reason, Remedy, Supplies, Why, message, unit_of};
 use crate::jobs::{Job, JobState};
@@ -22,6 +26,8 @@ impl Explainer<'_> {
             let max = job.submitted.limits.max_credits();
             return Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: true });
         }
+        // A finished job costs what it was charged. Any other costs what is reserved for it, plus the price of a stage
+        // that still waits for funding.
         let planned = match job.funding {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(funding) if !self.jobs.is_unfunded(id) => funding.amount,
@@ -46,6 +52,7 @@ impl Explainer<'_> {
             return self.why_under_way(id, job, audience);
         };
         if let Some(shard) = why.next_shard {
+            // Add how many agents pass each of the shard's requirements.
             self.add_funnel(&mut why, shard, audience);
             let unit = unit_of(job);
             let running = match job.running_count() {
@@ -72,6 +79,7 @@ impl Explainer<'_> {
         Some((reason.into(), Remedy::Rerun(id)))
     }
 
+    /// Explains how a job ended, and adds any doubts about its results. `ended` is the event that finished it.
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
         let mut why = Why::new(Reason::JobFinished, ended, outcome(id, job));
         if let Some((reason, remedy)) = self.recall(id, job) {
@@ -102,6 +110,7 @@ impl Explainer<'_> {
     fn why_verifying(&self, id: JobId, audience: Audience) -> Why {
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
+        // The event would tell a client which result is being checked.
         let since =
             if audience.sees_agents() { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());

@@ -26,6 +26,8 @@ impl Explainer<'_> {
     }
 
     /// Returns the outage that a job may be waiting for, unless the job would be waiting anyway.
+    ///
+    /// A network outage counts only if a disconnected agent holds one of the job's leases.
     pub(super) fn outage_of(&self, id: JobId, job: &Job) -> Option<Outage> {
         let is_idle = job.accepts_tasks() && job.funding.is_some() && job.folded_count == job.shard_count;
         let is_blocked = job.paused.is_some() || job.is_awaiting_dependencies() || self.jobs.is_unfunded(id);

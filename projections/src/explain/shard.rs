@@ -1,4 +1,8 @@
 //! Explains the state of a shard.
+//!
+//! A `Why` is a reason code, the event since which that reason applies, and a headline for people. A *grant* is the
+//! leases that an agent got from one assignment. Deadlines are on the lease clock, which pauses during outages, and
+//! `cluster.time_of` converts them to dates.
 
 use super::{
     AgentVerdict, Audience, Cost, Explainer, Explanation, Reason, Supplies, Verdict, Why, describe, time_left, unit_of,
@@ -36,6 +40,7 @@ impl Explainer<'_> {
 
     /// Returns the name of a shard's state, and the reason for it.
     fn why_shard(&self, id: ShardId, job: &Job, audience: Audience) -> (&'static str, Why) {
+        // The scheduler has no shards of a job that has finished or has not been admitted, so explain the job instead.
         let Some(work) = self.scheduler.work(id.job) else {
             let why = self.why_job(id.job, job, audience);
             return (job.state.name(), why);
@@ -53,6 +58,7 @@ impl Explainer<'_> {
             }
             return self.why_done(id);
         }
+        // Short tasks can share one lease, which belongs to the first of them.
         let first_of_batch = work.batch_of(id.shard).first;
         if let Some((agent, grant)) = self.grant_of(ShardId { shard: first_of_batch, ..id }) {
             return ("running", self.why_leased(agent, first_of_batch, grant, audience));
@@ -75,6 +81,7 @@ impl Explainer<'_> {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
         let who = if audience.sees_agents() { agent.to_string() } else { "an agent".to_string() };
         let term_left = time_left(self.at, self.cluster.time_of(grant.deadline));
+        // A lease is set aside while its agent builds the job's software.
         let reservation = match grant.reserved {
             _ if grant.set_aside.contains(shard) => ", and holds no CPU".to_string(),
             Resources::NONE => String::new(),
@@ -131,6 +138,7 @@ impl Explainer<'_> {
 
     /// Returns the state's name and the reason for a shard whose result has been accepted.
     fn why_done(&self, id: ShardId) -> (&'static str, Why) {
+        // An agent's chain lists the results that it has delivered, and keeps them until it signs them.
         match self.aggregation.chains().awaiting_signature(id.job).find(|result| result.lease.shard == id.shard) {
             Some(result) => {
                 let left = time_left(self.at, self.cluster.time_of(result.deadline));

@@ -13,6 +13,7 @@ impl Explainer<'_> {
     /// that in their `demand`.
     pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand) -> Vec<Remedy> {
         let mut candidates: Vec<(String, Demand)> = Vec::new();
+        // Each candidate is a description of one change, and the demand after that change.
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
             let mut relaxed = demand.clone();
             edit(&mut relaxed.required);
@@ -28,6 +29,7 @@ impl Explainer<'_> {
             let half = required.cpus / 2;
             relax(format!("lower requirements.cpus to {half}"), &|r| r.cpus = half);
         }
+        // Lowering the requirement is of no use if the shards need a different amount anyway.
         if required.memory_bytes > 0 && required.memory_bytes == demand.required.memory_bytes {
             let half = required.memory_bytes / 2;
             relax(format!("lower requirements.memory_bytes to {half}"), &|r| r.memory_bytes = half);

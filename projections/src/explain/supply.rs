@@ -1,4 +1,7 @@
 //! Whether there is an agent for a demand at all, or a pool that can start one. Dry runs ask this too.
+//!
+//! A *demand* is what a shard requires of its agent, and `stay_min` is how long that agent must go on taking work. It
+//! is above 0 only for a task that has outlasted an earlier agent. A *pool* starts machines on demand.
 
 use super::{Explainer, Reason, Remedy, Why, time_left};
 use crate::agents::{Pool, PoolState};
@@ -91,6 +94,8 @@ impl Explainer<'_> {
             _ => return Supply::SeveralAgents,
         }
         let pools = self.pools_for(demand).filter(|pool| self.pool_excluded_by(pool, demand, stay_min).is_none());
+        // A pool is unlikely to serve if its settings allow a suitable machine, but its real machines have not been
+        // suitable.
         let is_unlikely = |pool: &Pool| !self.is_likely_to_serve(pool, demand, stay_min);
         // Report the pool with the best prospects, preferring one that already has machines pending.
         let Some(pool) = pools.min_by_key(|pool| (is_unlikely(pool), pool.state(), pool.pending_count == 0)) else {
@@ -117,6 +122,7 @@ impl Explainer<'_> {
     /// Explains why none of the agents that accept work could run a shard.
     fn why_no_agent(&self, demand: &Demand, stay_min: DurationMs) -> Why {
         let workers = self.scheduler.workers();
+        // No suitable agent accepts work, so any that is connected must be draining.
         let draining =
             Vec::from_iter(self.agents_for(demand).filter(|id| workers[*id].stays_for(stay_min, self.elapsed())));
         if !draining.is_empty() {

@@ -1,6 +1,10 @@
 //! Why work waits. Explanations, job bodies, summaries and metrics all get their answer here.
 //!
 //! Metrics ask about every job, so a scan of the agents belongs in [`Supplies`], which jobs share, or in the funnel.
+//!
+//! A `Why` is a reason code, the event since which that reason applies, and a headline for people. A *demand* is what a
+//! shard requires of its agent, and an *objection* is a rule against an agent that meets the demand. A shard is
+//! *untouched* until its first assignment. A failure is *provisional* until it is known whether the agent was at fault.
 
 use super::supply::Supply;
 use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, describe, time_left, unit_of};
@@ -45,6 +49,8 @@ pub const JOB_WAITING_REASONS: [Reason; 24] = [
 
 impl Explainer<'_> {
     /// Returns what a job or its next shard is waiting for, if anything.
+    ///
+    /// The first reason that applies is returned. `supplies` caches the searches for agents between calls.
     pub fn waiting(&self, id: JobId, job: &Job, supplies: &mut Supplies) -> Option<Why> {
         if job.ended.is_some() {
             return None;
@@ -61,6 +67,7 @@ impl Explainer<'_> {
         if job.state == JobState::Verifying {
             return None;
         }
+        // `awaited` has the job's unmet dependencies. A job's ID is the index of the event that submitted it.
         if let Some(first) = job.awaited.first() {
             let why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
             return Some(why.suggesting([Remedy::Explain(*first)]));
@@ -105,6 +112,7 @@ impl Explainer<'_> {
             }
             None if self.scheduler.is_only_building(id.job, job) => self.why_building(id.job),
             None => {
+                // The shard has waited since the event that last put it into the queue.
                 let requeued = work.wait(id.shard).map(|wait| wait.origin);
                 let since = requeued.or(work.untouched().run_of(id.shard).map(|run| run.origin));
                 Why { since, ..self.why_queued(id, job, work, supplies) }
@@ -113,6 +121,9 @@ impl Explainer<'_> {
     }
 
     /// Explains a pending shard of a job that is in the queue.
+    ///
+    /// It tests the possible obstacles in turn, from the lack of any suitable agent to objections against those with
+    /// room.
     fn why_queued(&self, id: ShardId, job: &Job, work: &JobWork, supplies: &mut Supplies) -> Why {
         let unit = unit_of(job);
         let retry = work.wait(id.shard);
@@ -137,6 +148,7 @@ impl Explainer<'_> {
         let workers = self.scheduler.workers();
         let Some(agent) = workers.first_with_room(demand, |_| true) else {
             let mut why = self.why_behind(id, job, work, busy);
+            // A suspect shard may have crashed an agent, and so needs one to itself.
             why.headline += &needs(demand, work.history(id.shard).setbacks.is_suspect(), unit);
             return why;
         };
@@ -219,6 +231,8 @@ impl Explainer<'_> {
         Why::new(Reason::ProjectLimit, None, headline).suggesting(project.quota.shards.map(raise))
     }
 
+    /// Explains a job that waits for room in its project's blob quota, and suggests about twice what is in use as the
+    /// new limit.
     fn why_over_blob_quota(&self, job: &Job) -> Why {
         let project = &self.tenants[job.project()];
         let name = project.name.clone();
@@ -237,6 +251,8 @@ impl Explainer<'_> {
     /// Says what is ahead of a shard for which no agent has room. The sentence starts with `busy`.
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, busy: &str) -> Why {
         let queue = self.scheduler.queue();
+        // The queue is indexed by shape, which is what a shard requires of an agent apart from amounts. Look at who
+        // else waits with the shape of the job's next shard.
         if let Some(shape) = queue.shapes_of(id.job).next() {
             let first = queue.first(shape, &Room::UNLIMITED, &Passed::default());
             if first.is_some_and(|first| first.project != job.project()) {
@@ -318,7 +334,9 @@ pub(super) fn why_short(agent: &str, shortage: Shortage, unit: &str) -> Why {
     Why::new(Reason::AgentShortage, shortage.reported, headline)
 }
 
+/// Explains a job whose first or next stage has yet to be planned.
 fn why_planning(id: JobId, job: &Job) -> Why {
+    // A job's ID is the index of the event that submitted it. `running` is the planning, if that has started.
     let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
     let since = job.running.map_or(since, |effect| effect.started);
     let subject = match job.valid_stages().count() {

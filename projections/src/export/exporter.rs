@@ -1,4 +1,7 @@
 //! Collects the lines of an export while a [`World`] folds the log.
+//!
+//! To *fold* an event batch is to apply its events to the state. The log's batches form a hash chain, and the *head* is
+//! the chain's digest after a batch. `recorded` is a batch together with that head.
 
 use super::{EventPlace, Exported, render};
 use crate::adapter::Adapters;
@@ -51,6 +54,7 @@ impl Exporter {
         let range = self.first..=self.last;
         let batch = recorded.batch;
         let mut events = Vec::new();
+        // The closure runs after each event has been applied, and sees the state at that point.
         world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
                 events.push(render(EventPlace::of(index, batch), by, event, Some(metadata), world));

@@ -14,7 +14,8 @@ use forge_contract::export::{Context, LedgerPosting};
 use forge_event::unit::signed;
 use forge_event::{Category, Event, RequestOrigin};
 
-/// Converts an event to its exported form.
+/// Converts an event to its exported form. `place` is its position in the log, and `by` identifies the request that
+/// caused it, if one did.
 ///
 /// With `meta` (produced by applying the event), `world` must be the state immediately after the event. Without it,
 /// `world` may be any later state, and the result lacks causes, the sequence number and the ledger entries of
@@ -28,6 +29,7 @@ pub fn render(
 ) -> Exported {
     let id = job_of(place.index, event);
     let job = id.and_then(|id| world.jobs.get(id));
+    // The job's verification statistics, from which `job.succeeded` reports how well its result was checked.
     let checks = id.map(|id| world.verification.of_job(id));
     let checks = checks.unwrap_or_default();
     let entries = match meta {
@@ -36,10 +38,12 @@ pub fn render(
     };
     let entries =
         entries.iter().map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) });
+    // `Context` has the derived values that the published fields need besides the event itself.
     let mut context = Context {
         index: place.index,
         idempotency: by.and_then(|by| by.idempotency),
         entries: entries.collect(),
+        // The transfer that reserved the job's credits.
         hold: job.and_then(|job| job.funding).map(|funding| funding.transfer),
         shard_count: job.map_or(0, |job| job.shard_count),
         ..Context::default()
@@ -62,10 +66,12 @@ pub fn render(
         project,
         key,
         user: world.tenants.user_of(key).zip(world.tenants.owner(key).map(String::from)),
+        // Sequence numbers start at 1, so 0 means that the event has none.
         seq: meta.map(|m| m.seq).filter(|seq| *seq > 0),
         cause: meta.and_then(|m| m.cause),
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),
         by: by.copied(),
+        // The `Exporter` sets the head of the hash chain on the last event of each batch.
         head: None,
         data: EventData::of(event, &context),
     }

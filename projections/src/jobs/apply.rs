@@ -1,4 +1,8 @@
 //! State transitions of jobs.
+//!
+//! An *effect* is work that the leader does outside the rules, such as planning a stage or reducing the results to a
+//! document. A project's *load* is the sum of some counters over its unfinished jobs. `self.notes` holds what the
+//! current batch's decisions still have to handle. A *row* is the record of a task's final outcome.
 
 use super::dependencies::Unmet;
 use super::{
@@ -93,6 +97,7 @@ impl Jobs {
         let id = JobId::from_event(now.index);
         let policy = adapter.policy(&e.spec);
         let dependencies = e.after.iter().map(|dependency| dependency.job);
+        // The job waits only for the dependencies that have not finished.
         let awaited: Arc<[JobId]> = dependencies.filter(|job| self.unfinished(*job).is_some()).collect();
         let job = Job {
             needs_listing: !awaited.is_empty() && adapter.manifest(&e.spec).is_some(),
@@ -191,7 +196,7 @@ impl Jobs {
         self.effects.remove(&(self[id].project(), id));
     }
 
-    /// Adds a planned stage, which then waits for funding. Reused and skipped tasks count as done from the start.
+    /// Adds a planned stage, which then waits for funding. Reused tasks count as done from the start.
     pub(crate) fn add_stage(&mut self, id: JobId, stage: Stage) {
         self.end_effect(id);
         self.update(id, |job| {
@@ -207,7 +212,8 @@ impl Jobs {
         self.notes.planned.push(id);
     }
 
-    /// Records a part of the reused tasks, and returns their rows.
+    /// Records some of the tasks that a job reuses, and returns one row for each range, which refers to the earlier
+    /// job's rows. Each task takes up one sequence number. `index` is the current event.
     pub(crate) fn reuse_tasks(&mut self, e: &TasksReused, index: EventIndex) -> Vec<TaskRow> {
         let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
         for range in &e.ranges {
@@ -334,6 +340,8 @@ impl Jobs {
     }
 
     /// Makes a job's next step due, if its stage is complete or too many of its tasks have failed.
+    ///
+    /// `index` is the current event.
     pub(crate) fn conclude(&mut self, id: JobId, index: EventIndex) {
         let job = &self[id];
         let has_too_many_failures = job

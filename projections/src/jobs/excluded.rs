@@ -1,4 +1,4 @@
-//! The agents that a job has set aside, as its record names them.
+//! The agents that a job has excluded (set aside) from its tasks for a while, as its record names them.
 
 use super::{Job, Jobs};
 use alloc::string::String;

@@ -1,4 +1,7 @@
 //! The agents whose word a job's results rest on.
+//!
+//! A *contribution* says that some results of one job rest on one agent. A *verdict* is an event that finds an agent
+//! wrong. It *recalls*, or marks as untrustworthy, that agent's contributions whose `since` lies before it.
 
 use super::{Job, Jobs};
 use alloc::sync::Arc;
@@ -57,6 +60,8 @@ pub struct Lineage {
 
 impl Job {
     /// Returns the contributions to the rows that the job reuses and, once it has ended, to its own results.
+    ///
+    /// `id` is this job's own ID.
     pub fn contributions(&self, id: JobId) -> impl Iterator<Item = Contribution> {
         // A verdict takes an agent's results out of a running built-in job, but not out of every job of tasks.
         let since = match &self.result {

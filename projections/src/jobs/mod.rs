@@ -1,4 +1,7 @@
 //! The job registry: jobs, their stages, and the effects (planning and reduction) that the hub has to run for them.
+//!
+//! An *effect* is work that the leader does outside the rules, and whose outcome comes back as an event. A finished job
+//! is *settled* once no event can change it any more, and later *retires* from the state to each node's disk.
 
 mod additions;
 mod apply;
@@ -212,6 +215,8 @@ impl Jobs {
     /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
     pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
         let job = self.unfinished(id).filter(|job| job.state != JobState::Verifying)?;
+        // `List` reads the manifest of a job that waits for its dependencies, `Plan` plans the next stage, and `Reduce`
+        // builds the result document.
         let effect = if job.needs_listing {
             EffectId::List { job: id }
         } else if job.is_awaiting_dependencies() {

@@ -1,4 +1,7 @@
 //! How a job counts its shards and leases.
+//!
+//! A shard is *started* from its first assignment until it has an accepted result, and *folded* once that result is in
+//! the stage's aggregate or the task has its row. `in_flight_count` counts live leases.
 
 use super::{JobState, Jobs};
 use forge_event::JobId;
@@ -79,6 +82,8 @@ impl Jobs {
 }
 
 /// Moves a median estimate one step towards a sample. Unlike a mean, it barely moves when a few slow agents respond.
+///
+/// `sample_count` is the number of samples so far, including this one.
 fn track_median(median: u64, sample: u64, sample_count: u64) -> u64 {
     // Early steps are larger, so that the estimate settles quickly.
     let step_divisor = if sample_count < 128 { 16 } else { 64 };

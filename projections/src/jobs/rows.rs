@@ -81,6 +81,9 @@ impl TaskRow {
 
     /// Copies `original`, a row of the earlier job that this [reference](TaskRow::reference) points to, and renumbers
     /// it as a row of the job that reuses it. Returns `None` if the reference does not cover `original`.
+    ///
+    /// `self.origin` names the job and the task at which the reused range starts. `original` must have run in that job,
+    /// rather than being reused there too.
     pub fn resolve(&self, original: TaskRow) -> Option<TaskRow> {
         let origin = self.origin?;
         if origin.job != original.job || original.origin.is_some() {

@@ -1,4 +1,7 @@
 //! How long a job's tasks take. No cost model knows that, so it is measured.
+//!
+//! The estimates decide whether tasks are *prefetched* (sent to an agent before it has a free CPU), and how many short
+//! tasks share one lease as a *batch*.
 
 use forge_event::{AgentLink, DurationMs};
 use serde::{Deserialize, Serialize};

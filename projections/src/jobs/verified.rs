@@ -1,4 +1,7 @@
 //! What a job of tasks keeps about the verification of their results.
+//!
+//! A *row* is the record of a task's final outcome. A verified job *withholds* its rows until it has ended with its
+//! verification complete, because until then a row can be *recalled*: dropped, so that its task runs again.
 
 use super::{Job, Jobs, RowOutcome, TaskRow};
 use crate::adapter::{Adapters, Product};
@@ -141,6 +144,7 @@ impl Job {
             RowOutcome::Result(_) => self.task_verification().is_some_and(|state| state.failed.contains(row.task)),
             RowOutcome::Abandoned(_) | RowOutcome::Cancelled => self.shows_failures(),
         };
+        // A row with an `origin` was reused from an earlier job.
         self.ended.is_some() && (row.origin.is_some() || is_shown_failure)
     }
 
@@ -169,6 +173,7 @@ impl Jobs {
             if !has_succeeded {
                 state.failed.insert(task);
             }
+            // `insert` returns the number of tasks that were not in the set yet.
             match check {
                 Check::NotDue => {}
                 Check::Passed => state.counts.confirmed += state.confirmed.insert(task),
@@ -180,6 +185,7 @@ impl Jobs {
 
     /// Stops counting the rows of recalled tasks, which their next results replace.
     pub(crate) fn recall_rows(&mut self, id: JobId, tasks: &Runs) {
+        // The failures that were about to end the job may be among the recalled rows.
         self.with_failed_tasks.remove(&id);
         self.update(id, |job| {
             let state = job.verification_mut();
@@ -206,10 +212,13 @@ impl Jobs {
     }
 
     /// Settles which rows a job that has just ended [shows](Job::shows), and counts only those.
+    ///
+    /// `is_complete` says that all of the job's tasks have finished and all of its checks are done.
     pub(crate) fn end_verification(&mut self, id: JobId, is_complete: bool) {
         self.update(id, |job| {
             let verification = job.verification_mut();
             verification.is_complete = is_complete;
+            // These sets serve only to recall rows, which cannot happen any more.
             verification.computed = ShardSet::default();
             verification.confirmed = ShardSet::default();
             verification.skipped = ShardSet::default();

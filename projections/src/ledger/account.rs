@@ -1,4 +1,8 @@
 //! The entries of transfers between accounts.
+//!
+//! A *transfer* is a list of entries that sum to zero. The *charge* is what a job pays for results. It is split into
+//! the provider's *payout*, which goes to the provider's held account at first, and the hub's share: a fee, a share for
+//! verification, and whatever rounding leaves over.
 
 use alloc::vec::Vec;
 use forge_event::{CreditReturned, Credits, PricesChanged, ProviderId, Rate};

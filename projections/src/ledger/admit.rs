@@ -1,4 +1,9 @@
 //! Admission of facts about prices, credits and payouts.
+//!
+//! A *fact* is an event that reports something from outside, and admission checks it before it enters the log. A *price
+//! table* has a rate for each kind of job, and the fractions of each charge that go to the provider (`payout`) and to
+//! the hub (`fee` and `verification`). A provider's earnings are *held* at first, and later become *payable*. A
+//! `Payout` is a provider's request for payable credits, which an operator *settles* by paying or returning it.
 
 use super::{Account, Ledger, Payout, Settlement};
 use crate::adapter::Adapters;

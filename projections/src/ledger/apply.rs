@@ -1,4 +1,17 @@
 //! State transitions of the ledger.
+//!
+//! The parent module explains the accounts. This file uses these terms:
+//!
+//! * A job's *escrow* has the credits that are reserved for it. The *charge* for a result is paid from there, and is
+//!   split into the provider's *payout* and the hub's share.
+//! * An *accrual* is one payment for some accepted results. It is remembered until the agent has signed all of them,
+//!   because the payment for a result that is not signed in time is *voided* (reversed).
+//! * The *holdback* has an agent's earnings for signed results, while they can still be forfeited.
+//! * A project's *verification budget* limits what the hub pays for that project's reruns, refunds and *spot checks*
+//!   (second computations of a result). The spot checks that a client orders are paid from the job's *spot check
+//!   funds*, a part of its escrow.
+//! * A job's later stages are *discarded* if they were planned from results that have been taken back. What the job has
+//!   paid for them counts as *prepaid*, and its next stages cost that much less.
 
 use super::account::Split;
 use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout, Settlement};
@@ -24,6 +37,7 @@ impl Ledger {
     /// If the entries do not sum to zero, or overdraw a verification budget or an account that must not be negative.
     pub(crate) fn apply(&mut self, event: &Event, jobs: &Jobs, now: Now) -> Vec<Entry> {
         let transfer = TransferId::from_event(now.index);
+        // The entries move the balances, at the end. The `match` updates the records that are kept beside the balances.
         let mut entries = self.entries_of(event).unwrap_or_default();
         match event {
             Event::PricesChanged(e) => drop(self.prices.insert(e.version, e.clone())),
@@ -41,20 +55,25 @@ impl Ledger {
                 self.accruals.insert(transfer, accrual);
                 self.accruals_by_job.insert((job, transfer));
             }
+            // The entries of a void depend on the accrual as it is before this event, so `entries_of` has none.
             Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job]),
+            // The verification budget gives a job back some of what it paid for discarded stages.
             Event::CreditRefunded(e) => {
                 self.spend_budget(jobs[e.job].project(), e.amount.0);
                 self.prepaid.get_or_default(e.job).0 -= e.amount.0;
             }
+            // An agent that was proven wrong loses its held earnings to the verification budget.
             Event::CreditForfeited(e) => {
                 self.take_holdback(e.agent, e.project, e.amount);
                 self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
             }
+            // At an operator's request, held earnings and the hub's share of their charge go back to the project.
             Event::CreditReturned(e) => {
                 self.holdback.take(e.agent, e.project, e.amount);
                 self.spend_budget(e.project, e.hub_share.0);
                 self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
             }
+            // An agent gives up some of its pay, so that the budget can pay the agent that recomputed its result.
             Event::CreditShared(e) => {
                 self.take_holdback(e.agent, jobs[e.job].project(), e.amount);
                 self.earnings.get_or_default(e.provider).earned -= e.amount.0;
@@ -88,6 +107,7 @@ impl Ledger {
         assert!(entries.iter().map(|entry| entry.amount).sum::<i128>() == 0, "a transfer must balance: {entries:?}");
         for &Entry { account, amount } in entries {
             match self.balance(account) + amount {
+                // Only non-zero balances are stored.
                 0 => drop(self.balances.remove(&account)),
                 balance => {
                     assert!(balance > 0 || account.may_be_negative(), "{account} would be overdrawn");
@@ -138,6 +158,7 @@ impl Ledger {
     /// Reverses the payment for results that were not signed in time, and returns the entries of the refund.
     fn void(&mut self, e: &CreditVoided, job: &Job) -> Vec<Entry> {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
+        // `e.of` is the accrual that paid for the results. `resolve` returns it as it was before this void.
         let accrual = self.resolve(e.of, count, Resolution::Voided);
         // Reverse the difference between the payment's totals before and after voiding. Pricing the `count` voided
         // results on their own could round differently, and leave a remainder.
@@ -159,7 +180,9 @@ impl Ledger {
     /// Moves the pay for `count` newly signed results of an accrual into the agent's holdback, and the hub's share into
     /// the verification budget. The hub must not spend it earlier, because voiding a result refunds the whole charge.
     ///
-    /// The pay is released two independent confirmations after `confirmations`, or by expiry unless it `is_frozen`.
+    /// `id` is the accrual. The pay is released once the agent's count of independently confirmed results is two more
+    /// than `confirmations`, or else after one to two days. `is_frozen` says that the agent's holdback must not expire
+    /// for now, because the agent is quarantined.
     pub(crate) fn hold_back(
         &mut self,
         agent: AgentId,
@@ -169,6 +192,7 @@ impl Ledger {
         is_frozen: bool,
         now: Now,
     ) {
+        // `resolve` returns the accrual as it was before these results were signed.
         let accrual = self.resolve(id, count, Resolution::Signed);
         // Use the difference of two cumulative payouts, so that the rounded parts add up to the total.
         let signed_count = accrual.count - accrual.unsigned_count;
@@ -195,6 +219,9 @@ impl Ledger {
     }
 
     /// Records that `reserved` was reserved for a job's current stage, and that the rest of its `price` was prepaid.
+    ///
+    /// Call it before the job's own record counts this stage as funded, because `job.funding` must still have the price
+    /// of the earlier stages.
     pub(crate) fn fund_stage(&mut self, id: JobId, job: &Job, price: Credits, reserved: Credits) {
         // Whatever was reserved beyond the charge for the stage's results pays for spot checks.
         let results_charge = self.stage_charge(id, job).expect("a funded job has a price");
@@ -209,6 +236,7 @@ impl Ledger {
             let charged = Credits(job.charged.saturating_sub(self.prepaid(id).unwrap_or_default().0));
             self.costs_so_far.insert((id, previous), CostSoFar { charged, price: funding.amount });
         }
+        // The part of the price that was not reserved uses up what the job has prepaid.
         if let Some(prepaid) = self.prepaid.get_mut(&id) {
             prepaid.0 -= price.0 - reserved.0;
         }
@@ -227,6 +255,8 @@ impl Ledger {
 
     /// Forgets a job's stages after `last_valid`, counts what it paid for them as prepaid, and returns the price of the
     /// others. The job's whole escrow is about to be released, including its spot check funds.
+    ///
+    /// Returns `None`, and leaves the prepaid amount as it is, if no stage after `last_valid` has been funded.
     pub(crate) fn discard_stages_after(&mut self, id: JobId, job: &Job, last_valid: u16) -> Option<Credits> {
         for stage in last_valid + 1..job.stages.len() as u16 {
             self.shard_costs.remove(&(id, stage));

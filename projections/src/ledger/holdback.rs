@@ -154,7 +154,9 @@ impl Holdback {
     }
 
     /// Holds back an amount that an agent has earned from a project. Amounts that are released together form a tranche.
-    /// `confirmations` is the count from which its release is measured; see [`Tranche::confirmations`].
+    ///
+    /// `confirmations` is the baseline that a new tranche would get; see [`Tranche::confirmations`]. `is_frozen` says
+    /// whether the agent's holdback is frozen.
     pub(super) fn add(
         &mut self,
         agent: AgentId,
@@ -164,6 +166,7 @@ impl Holdback {
         is_frozen: bool,
         now: Now,
     ) {
+        // While a review is open, new earnings from the project join it instead of a tranche.
         if let Some(review) = self.reviews.get_mut(&(agent, project)) {
             review.amount.0 += amount.0;
             return;
@@ -180,6 +183,8 @@ impl Holdback {
         let tranche = tranches.last_mut().expect("a tranche is open");
         tranche.amounts.entry(project).or_default().0 += amount.0;
         tranche.last = now.index;
+        // The expiry index lists an agent by its oldest tranche, so only a first tranche needs an entry. `set_frozen`
+        // adds that entry unless the holdback is frozen.
         if is_first_tranche {
             self.set_frozen(agent, is_frozen);
         }

@@ -230,6 +230,8 @@ impl Ledger {
     }
 
     /// Returns the highest rate, up to `rate`, at which the verification budget can pay for `count` results of a job.
+    ///
+    /// A rate is the charge for one result, in micro-credits, as a fraction `num / den`.
     pub(crate) fn affordable_rate(&self, job: &Job, rate: Rate, count: u64) -> Rate {
         if self.shortfall(job, rate, count).0 == 0 {
             return rate;
@@ -369,6 +371,7 @@ impl Ledger {
         let charge_for = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
         // Take a shortcut in the usual case, in which all shards are in one stage and cost the same.
         let stage_number = job.stage_number_of(first_run.first);
+        // A stage's costs are stored as runs of shards with equal costs, so without a second run they are all equal.
         let is_uniform = self.shard_costs.get(&(id, stage_number)).is_none_or(|costs| costs.runs().nth(1).is_none());
         if is_uniform && stage_number == job.stage_number_of(last_run.last) {
             return BTreeMap::from([(charge_for(first_run.first), shards.clone())]);
@@ -397,6 +400,8 @@ impl Ledger {
             Event::CreditRevoked(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.amount),
             Event::CreditReserved(e) => transfer(ProjectAvailable(e.project), JobEscrow(e.job), e.amount),
             Event::CreditAccrued(e) => {
+                // The job pays for its own work, and the hub for work that comes out of the verification budget. The
+                // entries are the step from having paid nothing to having paid for all `count` results.
                 let payer = if e.purpose.is_charged() { JobEscrow(e.job) } else { HubVerification };
                 Split::default().entries_to(Split::new(self.prices.get(&e.prices)?, e.rate, e.count), payer, e.provider)
             }

@@ -1,4 +1,8 @@
 //! Checks the parts of a fact that were computed outside the state machine: results, documents and signatures.
+//!
+//! A *question* is the digest of the work that an agent was given for a lease. An agent numbers the results that it
+//! delivers by *position*, and one signature covers all of them up to a position. A signature is *untied* if it covers
+//! an answer that is not known to name its question.
 
 use super::report::{FaultCode, Report};
 use super::verifier::Options;
@@ -50,6 +54,7 @@ impl Rechecker<'_> {
         Ok(())
     }
 
+    /// Checks that the question which an agent has `answered`, if it names one, is the one that its live lease asks.
     fn check_question(&self, agent: AgentId, lease: LeaseId, answered: Option<Digest>) -> Checked {
         let world = &self.report.world;
         // The question of an ended lease may have left the state. Nothing rests on its answer, which is rejected.
@@ -71,6 +76,7 @@ impl Rechecker<'_> {
         let submitted = &job.submitted;
         let adapter = self.adapters.adapter(&submitted.kind, submitted.adapter_version);
         let Some(adapter) = adapter else { return Ok(()) };
+        // Each entry of `e.results` stands for the next `count` shards. Only a result that is inline can be validated.
         let mut shards = e.shards.iter();
         for run in &e.results {
             for shard in shards.by_ref().take(run.count as usize) {
@@ -89,6 +95,7 @@ impl Rechecker<'_> {
                 if may_be_resumed && !self.report.world.scheduler.leases().holds(e.agent, lease) {
                     continue;
                 }
+                // This has one bit for each check that the result fails.
                 let failed_checks = match self.report.world.remaining_part(e.job, shard, self.adapters) {
                     Some(rest) if may_be_resumed => rest.check(bytes).bits,
                     _ => adapter.check_result(spec, plan, shard_in_stage, bytes),
@@ -154,6 +161,7 @@ impl Rechecker<'_> {
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
     }
 
+    /// Verifies an agent's signature of its results up to position `e.upto`, and stops counting those as unsigned.
     fn check_results_signature(&mut self, e: &ResultsSigned) -> Checked {
         let mut is_tied = true;
         for position in self.report.world.aggregation.chains()[e.agent].signed + 1..=e.upto {

@@ -150,6 +150,7 @@ impl Report {
         self.json(Some(FinalState { index: self.world.head.events, jobs, balances: balances.collect(), state_digest }))
     }
 
+    /// Returns the report as JSON, with the final `state` if one is given. The totals are left out after a fault.
     fn json(&self, state: Option<FinalState>) -> String {
         let verified = self.is_ok().then(|| Verified {
             events: self.head.events,

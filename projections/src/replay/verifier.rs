@@ -247,6 +247,9 @@ impl<'a> Verifier<'a> {
     }
 
     /// Starts the replay at the first file's snapshot.
+    ///
+    /// `cluster` is the cluster's ID according to the file's header. The snapshot's state is loaded only if it has this
+    /// build's format.
     fn start_from(&mut self, snapshot: &Snapshot, cluster: Digest) -> Result<(), BatchFault> {
         if snapshot.head.events == 0 || snapshot.head.batches == 0 {
             return Err(snapshot_fault("a snapshot precedes the beginning of the log"));
@@ -306,7 +309,9 @@ impl<'a> Verifier<'a> {
             self.offset = cursor.offset();
             match cursor.skip(source.bytes_from(self.offset)).map_err(unreadable)? {
                 Some(step) if self.overlap.is_some() => self.skip_repeated_batch(step.head)?,
+                // The snapshot directly precedes only the file's first batch.
                 Some(step) => self.check_batch(&step, snapshot.take().as_ref())?,
+                // The file has ended.
                 None if self.is_cluster(cluster) => break,
                 None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
             }
@@ -347,6 +352,8 @@ impl<'a> Verifier<'a> {
     }
 
     /// Checks a change of the cluster format, and repeats the import if the new format is this build's.
+    ///
+    /// `snapshot` is the handover snapshot: the last state of the `previous` format.
     fn check_upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
         if previous.checked_add(1) != Some(format) {
             return Err((
@@ -365,6 +372,7 @@ impl<'a> Verifier<'a> {
             self.report.world = snapshot.world()?;
             self.report.world.import(format).map_err(|error| incompatible(&error))?;
         }
+        // `replay_archive` has compared the snapshot with the replayed state if this build has replayed the old format.
         let snapshot_compared = previous == self.build.format && !self.report.ranges.is_empty();
         let last_index = snapshot.head.events;
         self.report.upgrades.push(CheckedUpgrade { last_index, format, snapshot_compared, import_repeated });
@@ -388,6 +396,7 @@ impl<'a> Verifier<'a> {
         report.head = step.head;
         report.first_at.get_or_insert(step.header.at);
         report.last_at = step.header.at;
+        // Remember where the head that the auditor trusts was found, and the state there if this build has it.
         if self.expected_head == Some(step.head.digest) {
             report.expected_head_at = Some(EventIndex(step.head.events));
             if check != Check::Hashed {
@@ -434,6 +443,7 @@ impl<'a> Verifier<'a> {
         for ((index, _), (fact, bytes)) in batch.events().zip(encoded_facts) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);
             admitted.map_err(|rejection| (FaultCode::FactRejected, Some(index), rejection.to_string()))?;
+            // Check what was computed outside the rules, such as signatures, against the state before the fact.
             let mut rechecker = Rechecker {
                 adapters: self.adapters,
                 options: self.options,

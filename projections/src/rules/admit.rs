@@ -1,4 +1,6 @@
 //! Routes each fact to the checks that it has to pass. A replay admits every recorded fact again.
+//!
+//! A *fact* is an event from outside the rules, such as a client's request or an agent's result.
 
 use super::base::access::require_self;
 use super::base::jobs::unfinished_job;
@@ -10,8 +12,11 @@ use crate::world::World;
 use forge_event::{CreditIssued, CreditRevoked, Event, Fact, Timestamp};
 
 /// Checks that a fact is permitted and valid in the current state, before it enters the log.
+///
+/// `at` is the date of the batch that the fact would join.
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     super::permissions::authorise(world, fact, at)?;
+    // Check the request's idempotency key, if it has one.
     world.tenants.admit_request(&fact.origin.unwrap_or_default(), world.clocks().elapsed_at(at))?;
     let event = &fact.event;
     let by = fact.origin.as_ref();

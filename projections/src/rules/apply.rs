@@ -13,10 +13,14 @@ use forge_event::{
 };
 
 /// Applies one event to the subsystems that it concerns, and then refreshes what depends on its job.
+///
+/// `by` is the request behind the event, if there is one. Applying never fails, because every check was made when the
+/// event was admitted or decided.
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
     let job = job_of(now.index, event);
     if let Some(job) = job {
+        // Name the job that is suspected if applying this event panics.
         world.working_on(job);
     }
     match event {
@@ -24,6 +28,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
         Event::LeaderStarted(_) | Event::LeaderResumed(_) => {
+            // Agents could not reconnect while no leader was at work, so they get that time in addition.
             world.agents.losses_mut().skip_outage(world.cluster.timeline().since_last_batch());
             world.cluster.apply(event, now);
         }
@@ -84,6 +89,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::AgentKeyReplaced(_) => world.agents.apply(event, now),
         Event::EnrolmentForgotten(e) => {
             world.agents.apply(event, now);
+            // Record the token's creation as the cause of this event, for explanations.
             world.batch.because(e.enrolment);
         }
         Event::AgentEnrolled(e) => {
@@ -229,6 +235,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);
         jobs::funding::refresh_escrow(world, job);
+        // The event may have taken the job to its `max_concurrency`, or back below it.
         if world.jobs[job].concurrency_room().is_some() {
             world.scheduler.update_job(job, &world.jobs[job], &world.cluster);
         }
@@ -240,6 +247,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         super::blob_quota::refresh(world, project, job, adapters);
     }
     if let Some(by) = by {
+        // Record the request's idempotency key, so that a repeat of the request is recognized.
         world.tenants.remember(by, now);
     }
 }

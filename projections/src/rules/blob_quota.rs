@@ -15,6 +15,7 @@ pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>,
     let was_full = world.tenants[project].is_blob_quota_full;
     let room = world.tenants.blob_room(project, None);
     let is_full = room.bytes == 0 || room.blobs == 0;
+    // A change concerns all of the project's jobs. Otherwise only the event's own job may have to start waiting.
     if is_full != was_full {
         world.tenants.set_blob_quota_full(project, is_full);
         for id in Vec::from_iter(world.jobs.of_project_before(project, JobId(u64::MAX))) {
@@ -25,6 +26,7 @@ pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>,
     }
 }
 
+/// Starts or ends an unfinished job's wait for room in the blob quota, and tells the scheduler.
 fn refresh_job(world: &mut World, id: JobId, adapters: &dyn Adapters) {
     let Some(job) = world.jobs.unfinished(id) else { return };
     let may_wait = execution::waits_for_blob_quota(world, id, adapters);

@@ -1,4 +1,7 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
+//!
+//! A *decision* is an event that the rules derive from the state. `d.step` runs a step unless that step is suspended
+//! because it has panicked. `d.defer_if` asks for another batch at once, for work that this batch leaves undone.
 
 use super::base::decider::{Agenda, Decider};
 use super::base::{agents, payments, recall};
@@ -138,6 +141,8 @@ fn record_format_change(d: &mut Decider<'_>) {
 
 /// Returns when the next timed decision is due. A rule that acts at a certain time has to be listed here, because this
 /// is what wakes an idle leader.
+///
+/// The result is a date on the wall clock, no earlier than that of the last batch. It is `None` if nothing is due.
 pub(super) fn next_decision_time(world: &World, agenda: &Agenda) -> Option<Timestamp> {
     let World { at, cluster, jobs, scheduler, .. } = world;
     // Poll at a fixed interval while a decision step is suspended after a panic. That step's work stays overdue, so the
@@ -145,6 +150,8 @@ pub(super) fn next_decision_time(world: &World, agenda: &Agenda) -> Option<Times
     if agenda.is_caught_up && cluster.suspended_steps(*at).next().is_some() {
         return Some(at.after(POLL_INTERVAL));
     }
+    // Some work is due at once: decisions that the last batch left undone, cleaning up after a finished job, or funding
+    // a job.
     if !agenda.is_caught_up || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
         return Some(*at);
     }

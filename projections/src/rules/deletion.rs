@@ -2,6 +2,8 @@
 //!
 //! A deletion without an API key is an expiry, which the leader proposes. It is admitted only if it is due, so an audit
 //! can tell that nothing was deleted early.
+//!
+//! A finished job *retires* when it leaves the replicated state. Each node then keeps the job's record on disk.
 
 use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -59,7 +61,8 @@ pub(super) fn check_period(period: Option<DurationMs>) -> Admitted {
     })
 }
 
-/// Checks that the key may act on the project or, without a key, that `expiry` has come.
+/// Authorises a deletion. A client's API key needs access to the project. An automatic deletion, which has no key,
+/// needs `expiry` to have passed by the date `at`.
 fn check_requested_or_expired(
     world: &World,
     by: Option<&RequestOrigin>,
@@ -70,6 +73,7 @@ fn check_requested_or_expired(
     if by.is_some_and(|by| by.key.is_some()) {
         return world.tenants.require_access(by, project).map(drop);
     }
+    // The confirmed date leaves out a recent forward jump of the clock, so that a wrong clock deletes nothing.
     ensure(expiry.is_some_and(|expiry| expiry <= world.cluster.timeline().confirmed(at)), || {
         Rejection::invalid_transition("delete it", "its retention period has not passed")
     })
@@ -85,7 +89,8 @@ pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDele
     ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))
 }
 
-/// Says which jobs hold a blob, and what releases it.
+/// Returns the reasons why the jobs in `holders` keep a blob from being deleted, each with its remedy. The list is
+/// empty if no job holds the blob.
 fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> Vec<String> {
     let (unfinished, finished): (Vec<JobId>, Vec<JobId>) =
         holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.unfinished(*job).is_some());
@@ -124,6 +129,7 @@ pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) ->
     if world.ledger.has_unsigned_payments(e.project) {
         return reject("payments for its last jobs are still being settled; try again in a minute".into());
     }
+    // The event states the balance with which the project's account is closed, so that amount must still be right.
     if world.ledger.available(e.project) != e.balance {
         return reject("its balance has just changed; try again".into());
     }
@@ -148,6 +154,7 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
         None => ensure(world.jobs.may_be_retired(e.job), missing)?,
         Some(job) => {
             ensure(job.project() == e.project && !world.jobs.deleted().contains_key(&e.job), missing)?;
+            // A job is settled once it has finished and no event can change it any more.
             ensure(world.jobs.is_settled(e.job), || undeletable(e.job, job))?;
             ensure(job.ended_at == Some(e.ended_at), || Rejection::internal("the job ended at another time"))?;
         }

@@ -207,10 +207,12 @@ impl World {
         self.cluster.timeline_mut().advance(now);
         self.at = now.at;
         self.batch.begin(salt, EventIndex(self.head.events));
+        // Notes are what the previous batch's events left for that batch's decisions to do.
         self.clear_notes();
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         self.scheduler.end_shortages(now.elapsed);
         self.scheduler.expire_starts(now.elapsed);
+        // Daily limits on credits start again at midnight UTC, so jobs that wait for that may be funded now.
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
                 lifecycle::jobs::funding::refresh(self, project);

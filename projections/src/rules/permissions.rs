@@ -12,6 +12,9 @@ use forge_event::{
 };
 
 /// Checks that whoever is behind a fact may cause it.
+///
+/// A fact without an API key comes from the hub itself. A fact with one needs the key to work at the date `at`, to have
+/// the permission for the fact's target, and to gain no further powers by it.
 pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     let permission = permission_for(fact);
     let Some(id) = fact.origin.and_then(|by| by.key) else {
@@ -21,6 +24,7 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     };
     let key = world.tenants.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
     let permission = permission.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
+    // The key's reach is how far its permission extends: to nothing, to what is its own, or to everything.
     let credential = world.tenants.users().credential(key);
     let reach = credential.reach(permission);
     ensure(reach > Reach::Nothing, || Rejection::forbidden(credential, permission))?;
@@ -88,6 +92,8 @@ fn target_of(world: &World, event: &Event) -> Option<Target> {
 }
 
 /// Describes the privilege escalation if an event would let the key `by` create or revoke a more powerful key.
+///
+/// Returns `None` if the event is harmless. The description is worded for the client, and "it" there is the key `by`.
 fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<String> {
     let missing_scope_in = |scopes: &[Scope]| {
         let scope = scopes.iter().find(|scope| !by.has(**scope))?;
@@ -120,6 +126,8 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
             if !e.is_invitation && other_user.is_some_and(|user| world.tenants.users().is_invited(user, at)) {
                 return Some("that user has been invited, and gets a key by accepting the invitation".into());
             }
+            // A key of such a user can run commands in that user's own account on a machine, or read their stored
+            // environments.
             if other_user.is_some_and(|user| world.scheduler.workers().runs_in_place(user)) {
                 return Some("that user runs jobs in place, so only an operator can give them a new key".into());
             }

@@ -1,4 +1,7 @@
 //! What counts as a provider's own, for the permissions that its API keys have.
+//!
+//! A *provider* owns agents and earns their credits. An *anchor* is an agent that the operator trusts to settle
+//! disputes, so only an operator may enrol or drain one.
 
 use crate::agents::Agents;
 use crate::rejection::{Admitted, Rejection, ensure};

@@ -2,6 +2,9 @@
 //!
 //! The life cycle of leases calls down into [`tasks`], so `tasks` cannot call back. Instead it says which leases are
 //! concerned, and the functions here act on them.
+//!
+//! A job's *escrow* holds the credits that are reserved for it. `d.is_full()` says that the batch has no room for more
+//! decisions, and leaves the rest to the next batch. `working_on` names the job that is suspected if the rules panic.
 
 use super::base::decider::Decider;
 use super::base::leases::Assignment;
@@ -23,6 +26,7 @@ pub fn top_up_or_stop(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         d.working_on(job);
+        // `top_up` returns attempts to stop only if it could reserve nothing more.
         for (agent, lease) in metering::top_up(d, job) {
             if !d.is_full() {
                 stop(d, agent, lease, RevokeReason::Unfunded);

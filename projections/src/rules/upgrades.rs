@@ -2,6 +2,9 @@
 //!
 //! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
+//!
+//! Two things exist only in imported states. A *recheck* is a job that format 2 created to run some of an earlier job's
+//! tasks again, and a job of tasks without a `program` is one that format 2 accepted.
 
 use super::tasks;
 use crate::adapter::Adapters;
@@ -121,6 +124,8 @@ pub(super) fn upgraded(world: &mut World, adapters: &dyn Adapters) {
 
 /// Starts afresh whatever format 2 had not settled about a job's tasks, because it has recorded no reports: pending
 /// failures and unverified rows run again, and the agents that were excluded get another chance.
+///
+/// A *report* is how one agent says that its attempt ended, and a *row* is a task's final outcome.
 fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     let excluded = world.jobs[id].stages[0].demand.excluded.clone();
     for agent in excluded {
@@ -136,6 +141,7 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
             }
         }
     });
+    // In a verified job, drop the open spot checks, and run every task again whose row this job has computed.
     if let Some(computed) = job.task_verification().map(|verification| verification.computed.clone()) {
         world.verification.spot_checks_mut().drop_imported(id);
         if !computed.is_empty() {

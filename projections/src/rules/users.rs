@@ -1,4 +1,6 @@
 //! Users and their keys, and the end of a removed user's jobs.
+//!
+//! An *orphan* is an unfinished job whose owner has been removed. It is cancelled as soon as a batch has room.
 
 use super::base::decider::Decider;
 use super::base::payments::release_escrow;

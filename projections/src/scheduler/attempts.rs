@@ -1,5 +1,14 @@
 //! What the scheduler knows about task attempts besides their leases: the phases of long ones, and which ones were
 //! interrupted.
+//!
+//! A *task* is a shard that runs the client's own program. An attempt is *observed* once its agent has reported its
+//! *phase*: assigned, fetching, building, running or delivering, in that order. Tasks are billed by CPU time, so each
+//! job has a `Meter` that adds up the time of its observed attempts. The job needs a *top-up* when that time has used
+//! up its *escrow*, the credits that are reserved for it.
+//!
+//! While an agent builds a job's software, one of the waiting attempts *stands for* the build, and is billed for it as
+//! one CPU. A *move* is a request that an agent hand back a task that has not started, so that another agent can have
+//! it. A `Deadline` is a reading of the lease clock, which stops during the hub's outages.
 
 use crate::cluster::Deadline;
 use crate::collections::{CowMap, CowSet};
@@ -69,11 +78,13 @@ impl Meter {
     /// Adds an attempt to the meter if `sign` is 1, or takes it off again if `sign` is -1.
     fn add(&mut self, attempt: &Observed, sign: i64) {
         let cpus = sign * i64::from(attempt.cpus);
+        // The number of CPUs whose billed time keeps growing: those of a running program, or one for a build.
         let running_cpus = match attempt.phase {
             Phase::Running => cpus,
             Phase::Building if attempt.build_memory_bytes.is_some() => sign,
             _ => 0,
         };
+        // The time that the attempt had spent on a build by its report counts as one CPU.
         self.base_ms += i128::from(sign) * i128::from(attempt.built.0);
         self.count += sign;
         self.running_cpus += running_cpus;

@@ -4,6 +4,9 @@
 //! gets no more of that job until it has handed these leases back, and their tasks then prefer it.
 //!
 //! Of a job's tasks that wait on one agent, exactly one stands for the build: it reserves its memory, and pays for it.
+//!
+//! A *grant* is the set of an agent's leases that came from one assignment. An attempt is *observed* once its agent has
+//! reported its phase, and it stands for the build if its report has `build_memory_bytes`.
 
 use super::{Observed, Scheduler};
 use crate::cluster::Deadline;
@@ -26,8 +29,10 @@ impl Scheduler {
         grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
     }
 
-    /// Lets one of a job's waiting tasks stand for its build on an agent, unless one does already. `unbilled` is how
-    /// long that build may have run by `now`.
+    /// Lets one of a job's waiting tasks stand for its build on an agent, unless one does already.
+    ///
+    /// `unbilled` is how long the build may have run by `now` without anyone paying for it, and the chosen task is
+    /// billed for that time too. `now` is on the lease clock, which stops during the hub's outages.
     pub(crate) fn account_for_build(
         &mut self,
         agent: AgentId,
@@ -36,6 +41,7 @@ impl Scheduler {
         unbilled: DurationMs,
         now: Deadline,
     ) {
+        // Find the first of the job's tasks on this agent that waits for the build.
         let mut first_waiting = None;
         for lease in self.leases.of(agent).iter().filter(|grant| grant.job == id).flat_map(|grant| grant.leases()) {
             let Some(seen) = self.attempts.observed(lease) else { continue };
@@ -47,7 +53,8 @@ impl Scheduler {
             }
         }
         let Some((lease, seen)) = first_waiting else { return };
-        // A task that is not set aside builds within its own reservation.
+        // A task that is set aside reserves memory for the build, as far as the agent has any free. Any other task
+        // builds within its own reservation.
         let mut memory_bytes = 0;
         if self.is_set_aside(agent, lease) {
             let needed_bytes = build_memory_bytes(job.demand(lease.shard).resources().memory_bytes);

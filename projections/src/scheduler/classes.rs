@@ -1,4 +1,8 @@
 //! Classes of agents. A search for an agent looks at each class once, however many agents it has.
+//!
+//! A *class* is a group of agents with the same capabilities, and a `Demand` is what a shard requires of its agent.
+//! *Features* are the adapter versions and task options that an agent's release knows. GPUs are counted in thousandths
+//! of a device (`permille`).
 
 use crate::demand::Demand;
 use alloc::string::{String, ToString};
@@ -28,6 +32,8 @@ pub struct AgentClass {
 }
 
 impl AgentClass {
+    /// Returns the class of a provider's agent. `claimant` is the user who has vouched for the agent, and counts as its
+    /// owner only if the agent names the same user.
     pub(super) fn of(capabilities: &Capabilities, provider: ProviderId, claimant: Option<UserId>) -> AgentClass {
         let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, features, .. } =
             capabilities.clone();
@@ -51,6 +57,9 @@ impl AgentClass {
 
     /// Returns whether agents of this class can meet a demand, counting at most `gpu_permille_max` of the GPUs that it
     /// needs.
+    ///
+    /// An empty list of kinds or regions sets no condition. Memory is compared only by its power of two, so the caller
+    /// still has to check each agent's exact capacity, and consent.
     pub(super) fn meets_with_gpus(
         &self,
         Demand { kind, required, features, .. }: &Demand,

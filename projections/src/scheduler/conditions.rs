@@ -1,4 +1,14 @@
 //! A demand as a list of single conditions, for telling users which one the agents fail.
+//!
+//! A `Demand` is all that a shard requires of its agent. Each condition has one of two tests:
+//!
+//! * `Test::Meets` checks a capability or a size. It holds a demand that asks for only that one thing.
+//! * `Test::Lacks` checks *consent*, the permissions that an agent needs to run a project's own programs. It holds one
+//!   possible `Refusal`, and passes unless that is the first reason for which the agent is refused.
+//!
+//! A *class* is a group of agents with the same capabilities, and *features* are the adapter versions and task options
+//! that an agent's release knows. Tasks run *in place* if they work directly in the submitter's folder. An agent is
+//! *outvoted* if independent machines have agreed on another result than its own.
 
 use super::{AgentClass, Refusal, Workers};
 use crate::demand::{Demand, size};
@@ -36,6 +46,9 @@ pub(crate) enum Test {
 
 impl Workers {
     /// Splits a demand into its conditions, starting with consent.
+    ///
+    /// Users are told the first condition that fails, so the order matters. Conditions that no agent can fail are
+    /// mostly left out, such as a single CPU, or a kind or a feature that every known class accepts.
     pub(crate) fn conditions_of(
         &self,
         Demand { kind, required: all, consent, excluded, features, .. }: &Demand,
@@ -119,7 +132,8 @@ impl Workers {
         conditions
     }
 
-    /// Names the first condition of a demand that a new agent of a provider would fail.
+    /// Returns the name of the first condition of a demand that a new agent of a provider would fail, or `None` if it
+    /// would pass them all. `offer` and `cpus` describe that agent, which has not connected yet.
     pub(crate) fn would_fail(
         &self,
         provider: ProviderId,
@@ -127,6 +141,8 @@ impl Workers {
         cpus: u32,
         demand: &Demand,
     ) -> Option<String> {
+        // The first consent that such an agent would lack, if any. This assumes that the user whom the agent names as
+        // its owner confirms that.
         let refusal = self.class_refusal(&AgentClass::of(offer, provider, offer.commands.named_owner()), demand);
         let fails = |condition: &Condition| match &condition.test {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
@@ -143,6 +159,7 @@ impl Workers {
         {
             return Some(format!("kind={kind}"));
         }
+        // An agent that does not list its features is assumed to know all of them.
         let missing = demand.features.first_missing_from(offer.features.as_ref()?)?;
         Some(format!("feature={missing}"))
     }

@@ -2,6 +2,12 @@
 //!
 //! The owner's side is part of the agent's class. The project's side is looked up in every search, so that a change
 //! applies to unfinished jobs at once.
+//!
+//! A *class* is a group of agents with the same capabilities. A task runs *in place* if it works directly in the
+//! submitter's folder, with that user's environment. Unless the agent is the submitter's own, that also needs the
+//! submitter's consent. A task is *verified* if copies on other agents check its result. An agent is *outvoted* if
+//! independent machines have agreed on another result than its own, and the project then gives it only verified tasks
+//! for a while.
 
 use super::{AgentClass, Scheduler, Workers};
 use crate::cluster::Deadline;
@@ -58,7 +64,9 @@ impl Workers {
     pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
         // A demand that needs no consent is never refused.
         demand.consent.as_ref()?;
+        // An agent that has never connected has no class, and so its owner has allowed nothing yet.
         let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
+        // If both sides consent, the agent's own record can still rule it out.
         match self.class_refusal(class, demand) {
             None if self[id].is_suspect => Some(Refusal::Quarantine),
             None if self.needs_checks(id, demand) => Some(Refusal::Outvoted),
@@ -69,10 +77,14 @@ impl Workers {
     /// Returns the first consent that agents of a class lack for a demand, if any.
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
         let needed = demand.consent.as_ref()?;
+        // An owner can restrict an agent to verified tasks.
         if class.only_verifies && !demand.features.contains(Features::VERIFY) {
             return Some(Refusal::Owner);
         }
+        // `given` is what the agents' owner allows, and `needed` is what the tasks ask for.
         let Some((provider, given)) = &class.commands else { return Some(Refusal::Owner) };
+        // Tasks that run in place on the submitter's own agent need no further consent from that user, whether as the
+        // agent's owner or as the submitter.
         let is_own = needed.in_place.as_ref().is_some_and(|folder| class.owner == Some(folder.user));
         if !is_own && !given.allows(needed.project, &needed.project_name) {
             Some(Refusal::Owner)
@@ -177,8 +189,8 @@ impl Workers {
 impl Scheduler {
     /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
-        // Some refusals block only new leases, and leave running ones alone: a verdict, and a missing volume, whose
-        // file server may only be slow.
+        // Some refusals block only new leases, and leave running ones alone: being quarantined or outvoted, and a
+        // missing volume or folder, whose file server may only be slow. The first task's demand stands for the job's.
         let is_refused = |id: &JobId| {
             self.workers.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| {
                 !matches!(refusal, Refusal::Quarantine | Refusal::Outvoted | Refusal::Volume | Refusal::Folder)
@@ -191,6 +203,9 @@ impl Scheduler {
     }
 
     /// Makes an agent's leases of some jobs due for revocation, because of the event `cause`.
+    ///
+    /// A grant is the set of leases from one assignment. Its `limit`, beyond which it cannot be renewed, is cleared
+    /// along with its deadline, so that no renewal can revive it.
     pub(crate) fn withdraw_leases(&mut self, agent: AgentId, jobs: &BTreeSet<JobId>, cause: EventIndex) {
         self.leases.retime(agent, |grant| {
             if jobs.contains(&grant.job) {

@@ -1,4 +1,10 @@
 //! What a shard's earlier attempts mean for its next one.
+//!
+//! Each lease of a shard is a new *attempt*. When an attempt ends without a usable result, the shard is *requeued*, and
+//! may have to wait for a *backoff*. The reason for the requeue determines which of several limits the attempt counts
+//! against. A *shortage* means that the agent ran out of something that its shards share, such as disk space. A
+//! *checkpoint* is a blob with a task's saved state, from which its next attempt resumes. In a *race*, several agents
+//! work on the same shard at once.
 
 use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
@@ -123,7 +129,8 @@ impl History {
         self.setbacks.is_suspect() || self.is_often_short
     }
 
-    /// Turns the demand of the shard's first attempt into that of its next.
+    /// Turns the demand of the shard's first attempt into that of its next: with more memory and disk space if it has
+    /// needed them, and with an agent to itself if it has to run alone.
     pub(super) fn adjust<'d>(&self, mut demand: Cow<'d, Demand>) -> Cow<'d, Demand> {
         if let Some(raised) = self.raised {
             let required = &mut demand.to_mut().required;
@@ -138,11 +145,13 @@ impl History {
 
     /// Adds an attempt after which the shard is requeued, and returns how long the next one has to wait.
     pub(super) fn add(&mut self, agent: AgentId, attempt: AttemptNumber, reason: RequeueReason) -> DurationMs {
+        // `ending.limit` is the limit that the attempt counts against, and `ending.next` says how to retry the shard.
         let ending = reason.ending();
         self.counts[ending.limit as usize] = self.count(ending.limit).saturating_add(1);
         self.is_often_short = self.count(AttemptLimit::Shortages) >= SHARED_SHORTAGES_MAX;
         // A lease that never started is left out of the attempt numbers that users see. The exceptions are a lease in a
-        // race and one that was restored: a number has been recorded already, and would be used twice.
+        // race, and one that was given back to its agent after a reconnect. For those, `last_attempt` already covers
+        // the number, which would otherwise be used twice.
         if !reason.is_attempt() && attempt > self.last_attempt {
             self.unstarted_count += 1;
         }
@@ -150,6 +159,7 @@ impl History {
         match reason {
             RequeueReason::Revoked => remember(&mut self.setbacks.lost, (agent, attempt)),
             RequeueReason::Expired => self.setbacks.overruns += 1,
+            // After the program itself has failed, the next attempt gets the whole time limit again.
             RequeueReason::TaskFailed => self.used_time = DurationMs(0),
             _ => {}
         }
@@ -168,6 +178,8 @@ impl History {
 
     /// Records that an agent crashed while running this shard, so that further attempts run alone. For a sandboxed
     /// shard, that applies only from the second crash, because the first is more likely to be a reboot.
+    ///
+    /// Tasks are sandboxed, and shards of built-in kinds are not. A task avoids the agent from the first crash on.
     pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
         if self.has_seen_crash || !is_sandboxed {
             remember(&mut self.setbacks.crashed, agent);
@@ -178,13 +190,16 @@ impl History {
         self.has_seen_crash = true;
     }
 
-    /// Adopts the checkpoint of an attempt with this `usage`. Returns the checkpoint that is no longer needed.
+    /// Makes `saved` the checkpoint from which the task resumes. `usage` is what the attempt that saved it has used.
+    ///
+    /// Returns the previous checkpoint if it is no longer needed.
     pub(crate) fn add_checkpoint(&mut self, agent: AgentId, saved: SavedState, usage: TaskUsage) -> Option<SavedState> {
         if !self.saved_by.contains(&agent) {
             self.saved_by.push(agent);
         }
         self.used_time.0 = self.used_time.0.saturating_add(usage.duration.0);
         self.saved_usage = self.saved_usage.followed_by(usage);
+        // The task can save its progress, so its next agent need not stay for any minimum time.
         self.stay_min = DurationMs(0);
         if usage.duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;

@@ -9,7 +9,8 @@
 //! A grant's deadline is the end of its current *term*. From the middle of the term, the grant is renewed if the agent
 //! reports that it is still working on it. No term extends past the attempt's *timeout* ([`Grant::limit`]), except
 //! during a storage outage. When the agent disconnects, the deadline is cut short to the end of a *grace period*, if
-//! that is earlier. These times are on the lease clock ([`Deadline`]), which stops during outages of the hub.
+//! that is earlier. These times are on the lease clock ([`Deadline`]), which stops during outages of the hub. The code
+//! calls the time up to the timeout the attempt's *allowance*.
 //!
 //! The `terms` module computes the durations. A grant's *size* is its expected run time or, if that is more, its age.
 //!
@@ -238,6 +239,9 @@ impl Leases {
 
     /// Ends an agent's leases of `shards` in one attempt. For each affected grant, it calls `on_change` with what is
     /// left of the grant, the number of its leases that ended, and how many of those were set aside.
+    ///
+    /// A lease is *set aside* if it has given up its reservation while its agent builds the job's software. A grant
+    /// that has no leases left is removed.
     pub(super) fn end(
         &mut self,
         agent: AgentId,
@@ -246,8 +250,10 @@ impl Leases {
         mut on_change: impl FnMut(&Grant, u64, u64),
     ) {
         let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
+        // The shards can be spread over several grants. Once all have been found, the other grants are left alone.
         let mut remaining_count = shards.count();
         grants.retain_mut(|grant| {
+            // `subtract` removes the shards from the grant, and returns how many of them it had.
             if remaining_count > 0
                 && (grant.job, grant.attempt) == attempt
                 && let ended_count @ 1.. = grant.shards.subtract(shards)

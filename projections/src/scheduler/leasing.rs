@@ -1,4 +1,23 @@
 //! The life cycle of a lease: its grant and its end.
+//!
+//! A *lease* is one agent's right to make one attempt at one shard, and a *grant* is the set of leases from one
+//! assignment. A lease normally *reserves* its shard's resources on the agent, whose record is a `Worker`. Further
+//! terms in this file:
+//!
+//! * A *task* is a shard that runs the client's own program. Short tasks can share one lease, as a *batch*.
+//! * A *prefetched* shard is short, reserves nothing, and waits in its agent's queue.
+//! * A lease is *set aside* if it has given up its reservation while its agent builds the job's software.
+//! * An *untouched* shard has had no attempt. Once a job has none left, its grants are *watched*: each gets a time from
+//!   which it counts as a *straggler*.
+//! * A straggler's shards get *speculative* attempts on other agents. That starts a *race*, which the first result
+//!   wins.
+//! * A lease is *work* if its result counts towards the job. A *spot check* only verifies another agent's result.
+//! * The *turnaround* is the time from an assignment to the acceptance of its result.
+//! * A *timing profile* is the measured speed of one CPU class for one kind of job, and an agent's *slowdown* is its
+//!   own run time as a percentage of that profile's.
+//!
+//! Deadlines are on the *lease clock*, which stops during the hub's outages. `Cluster::deadline` converts a date to a
+//! reading of that clock. Callbacks such as `because` collect the earlier events that caused the current one.
 
 use super::Worker;
 use super::leases::Released;
@@ -61,7 +80,8 @@ pub(crate) struct LeaseFailure {
 impl Scheduler {
     /// Grants leases, and returns whether they are the first attempts at their shards.
     ///
-    /// Unless they are spot checks, the events that made the shards available are passed to `because`.
+    /// `terms` says how long the attempt is expected to take, and how long it may take. Unless the leases are spot
+    /// checks, the events that made the shards available are passed to `because`.
     pub(crate) fn assign(
         &mut self,
         e: &ShardAssigned,
@@ -74,6 +94,7 @@ impl Scheduler {
         let count = e.shards.count();
         let first_shard = e.shards.0[0].first;
         let work = self.work.get_mut(&e.job).expect("only shards of unfinished jobs are assigned");
+        // Only a shard that has been requeued has a `wait`.
         let is_first_attempt = e.role == Role::Work && work.wait(first_shard).is_none();
         let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first_shard));
         work.last_attempt = work.last_attempt.max(e.attempt);
@@ -86,15 +107,18 @@ impl Scheduler {
         let are_tasks = job.has_tasks();
         assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
         let worker = &self.workers[e.agent];
+        // A restored attempt keeps the GPUs on which it may still be running.
         let gpus =
             restored.as_ref().map_or_else(|| worker.gpu_load.choose(worker.capacity, reserved), |attempt| attempt.gpus);
         self.workers.update(e.agent, |worker| {
+            // An agent that had no tasks until now must not be able to bill for the time in which it was idle.
             if are_tasks && restored.is_none() {
                 worker.drop_idle_time(now.clocks());
             }
             worker.take_leases(e.job, count, reserved, are_tasks);
             worker.gpu_load.add(gpus, reserved);
         });
+        // A lease lasts for one term at a time, and becomes due for renewal in the middle of it.
         let mut renew_at = halfway(cluster, now.at, terms.first_term(cluster));
         if are_tasks && reserved == Resources::NONE {
             // These tasks were sent ahead without a reservation because they seemed short. Make the renewal due early:
@@ -121,6 +145,7 @@ impl Scheduler {
             shards: e.shards.clone(),
             set_aside: Runs::default(),
         };
+        // These tasks count towards the limit on how many may be starting at once.
         if are_tasks {
             self.starts.add(&grant);
         }
@@ -147,6 +172,9 @@ impl Scheduler {
     }
 
     /// Marks assigned shards as running, and passes the events that made them available to `because`.
+    ///
+    /// First attempts take untouched shards, other work takes requeued ones, and speculative attempts join a race. A
+    /// spot check changes no shard's state.
     fn start_shards(
         &mut self,
         e: &ShardAssigned,
@@ -183,6 +211,7 @@ impl Scheduler {
     /// assigned to wait behind them. This can exceed the agent's capacity, until it hands back those that have not
     /// started.
     pub(crate) fn reserve_prefetched_tasks(&mut self, agent: AgentId, jobs: &Jobs) {
+        // Reserve the resources on the agent first, and then record them in the grants, whose end frees them again.
         let mut reservations = BTreeMap::new();
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
             let Some(work) = self.work.get(&grant.job) else { continue };
@@ -196,8 +225,10 @@ impl Scheduler {
         }
     }
 
-    /// Records speculative attempts, and returns the event that granted the straggling ones.
+    /// Adds the speculative attempts of `e` to the races for their shards, and returns the event that assigned the
+    /// straggling grant.
     fn start_races(&mut self, e: &ShardAssigned, job: &Job) -> EventIndex {
+        // `holder` is the agent that is straggling.
         let (holder, grant) =
             self.newest_grant(e.job, e.shards.0[0].first).expect("only watched grants are duplicated");
         let grant = grant.clone();
@@ -207,6 +238,7 @@ impl Scheduler {
             }
             grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt))
         });
+        // None of the grant's shards can get a further speculative attempt, so there is no need to watch it.
         if !has_stragglers_left {
             self.speculation.unwatch(e.job, grant.assigned);
         }
@@ -237,6 +269,7 @@ impl Scheduler {
         };
         for (agent, grant) in grants {
             if grant.role.is_work() && grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt)) {
+                // Convert the straggler time from elapsed time to the lease clock.
                 let straggles_at =
                     cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
                 self.speculation.watch(agent, grant, straggles_at);
@@ -244,8 +277,11 @@ impl Scheduler {
         }
     }
 
-    /// Returns the time from which other agents get a grant's shards as well.
+    /// Returns the time from which a grant counts as a straggler, so that other agents get its shards as well.
+    ///
+    /// That is a multiple of the grant's expected duration, counted from its assignment.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Elapsed {
+        // Only tasks have a time limit.
         if let Some(limit) = job.time_limit(grant.shards.0[0].first) {
             // A task is a straggler after a multiple of the job's usual task time. Until enough tasks have finished for
             // that to be known, half of the time limit is used.
@@ -256,6 +292,7 @@ impl Scheduler {
         }
         let worker = &self.workers[agent];
         let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
+        // The cost model's time for one shard, corrected by the timing profile of the agent's CPU class.
         let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
         let is_prefetched = grant.reserved == Resources::NONE;
         let (expected_ms, (factor, min_ms)) = if job.accepted_count < MEDIAN_RESULTS_MIN {
@@ -274,10 +311,13 @@ impl Scheduler {
         grant.assigned_at.elapsed.after(DurationMs(threshold_ms.max(min_ms)))
     }
 
-    /// Removes leases from the table, and reports the events that granted them.
+    /// Removes leases from the table, and passes the events that granted them to `granted_by`.
+    ///
+    /// Returns the totals of what the leases have held. The caller has to free that on the agent, with `free`.
     fn release(&mut self, end: LeaseEnd<'_>, mut granted_by: impl FnMut(EventIndex)) -> Released {
         let mut released = Released::default();
         self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count, set_aside| {
+            // `count` leases of this grant have ended. `set_aside` of them had given up their reservations already.
             let active_count = count - set_aside;
             released.count += count;
             released.set_aside_count += set_aside;
@@ -301,6 +341,8 @@ impl Scheduler {
             }
         });
         assert!(released.count == end.shards.count(), "only live leases can end");
+        // If agents have reported on any of the job's attempts, drop the reports on these. An attempt that stood for a
+        // build of the job's software has also reserved memory for that build.
         if self.attempts.meter(end.job).count > 0 {
             for lease in end.leases() {
                 let build_memory_bytes = self.attempts.observed(lease).and_then(|seen| seen.build_memory_bytes);
@@ -308,6 +350,7 @@ impl Scheduler {
                 self.attempts.end(lease);
             }
         }
+        // `finished` lists a finished job only while it has leases to revoke.
         if self.finished.contains(&end.job) && self.leases.of_job(end.job).next().is_none() {
             self.finished.remove(&end.job);
         }
@@ -323,6 +366,9 @@ impl Scheduler {
     }
 
     /// Ends the leases of accepted results, and notes who lost a race to them. Returns their turnaround in ms.
+    ///
+    /// `received` is the event that delivered the results. This also updates the timing profile and the agent's
+    /// statistics, which determine how many shards the agent may prefetch.
     pub(crate) fn accept(
         &mut self,
         e: &ResultAccepted,
@@ -339,6 +385,7 @@ impl Scheduler {
             // queue.
             let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
             for run in &e.shards.0 {
+                // Only a shard with a stored record can be in a race. `end_race` returns the attempts that have lost.
                 for shard in work.recorded(*run) {
                     for (agent, attempt) in work.end_race(job, shard, e.attempt) {
                         let lease = LeaseId { job: e.job, shard, attempt };
@@ -350,6 +397,7 @@ impl Scheduler {
                     work.accept(job, *run, e.attempt);
                 }
             }
+            // Measure the speed once the whole grant is finished, if this agent may serve as a reference for its class.
             // A later attempt may have resumed from a checkpoint, and would then look faster than it is.
             if e.attempt == 1
                 && acceptance.is_reference
@@ -391,6 +439,7 @@ impl Scheduler {
         }
         let released = self.release(end, |_| ());
         let sample = self.sample(end, job, released.grant, now);
+        // The time that the attempts have taken so far, as a percentage of the usual time for the agent's class.
         let percent =
             sample.and_then(|sample| Some(sample.percent_of(self.timing.get(&self.profile_key(job, end.agent))?)));
         self.free(end, &released, |worker| {
@@ -411,10 +460,11 @@ impl Scheduler {
         if sample.is_useful() && !job.has_tasks() { Some(sample) } else { None }
     }
 
-    /// Ends leases without a result, and reports the events that granted them.
+    /// Ends leases without a result, and passes the events that granted them to `granted_by`.
     ///
-    /// Unless they were spot checks, it notes the shards that have to be requeued, which excludes
-    /// those of a finished job and those that another agent is still working on.
+    /// Unless they were spot checks, it notes the shards that have to be requeued, and a later event of the same event
+    /// batch requeues them. That excludes the shards of a finished job, and those that another agent is still working
+    /// on.
     pub(crate) fn fail(
         &mut self,
         end: LeaseEnd<'_>,
@@ -437,8 +487,10 @@ impl Scheduler {
         for shard in end.shards.iter() {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
             let work = self.work.get_mut(&end.job).expect("the job is unfinished and admitted");
+            // `drop_out` takes this attempt out of the shard's race, if any, and returns the newest that remains.
             match work.drop_out(job, shard, end.attempt) {
                 None => to_requeue.push(shard),
+                // A paused job gets no speculative attempts, so its grants are not watched.
                 Some(_) if work.is_paused => {}
                 // Another attempt carries on, and may in turn need a speculative one.
                 Some((agent, attempt)) => {

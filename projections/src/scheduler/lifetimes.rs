@@ -1,4 +1,8 @@
 //! Agents with a time limit, and the tasks that outlast them.
+//!
+//! An agent with a time limit, such as one in a Slurm allocation, announces when it will leave (`leaves_at`). Its
+//! *lifetime* is the time from the first connection of its process until then. If the agent's leaving cuts off a task,
+//! the task's next attempt needs an agent that *stays* for longer.
 
 use super::Worker;
 use forge_event::{DurationMs, Elapsed};
@@ -29,7 +33,8 @@ impl Worker {
     /// Returns how long the next agent has to stay, if this one's time limit has cut off an attempt that began at
     /// `start`.
     ///
-    /// The time doubles until the task has had a whole lifetime. From then on, only a longer-lived agent will do.
+    /// That is twice as long as the attempt could run, but at most 95% of this agent's lifetime. If the attempt already
+    /// had that much, only a longer-lived agent will do. Returns `None` if the time limit did not end the attempt.
     pub(crate) fn stay_needed_after(&self, start: Elapsed, now: Elapsed) -> Option<DurationMs> {
         let last_seen = if self.is_connected { now } else { self.disconnected_at };
         let leaves_at = self.leaves_at?;

@@ -300,6 +300,8 @@ impl Scheduler {
     }
 
     /// Changes the states of a job's shards, and keeps the queue and the timers in step.
+    ///
+    /// Returns what `change` returns.
     pub(crate) fn update<T>(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork) -> T) -> T {
         let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
 
@@ -314,6 +316,7 @@ impl Scheduler {
                 self.backoffs.set_member((at, id), true);
             }
         }
+        // List the job while it has tasks whose accepted result calls for another run.
         self.rerunning.set_member(id, work.reruns().next().is_some());
 
         self.refresh_queue(id, job);
@@ -368,6 +371,9 @@ impl Scheduler {
     }
 
     /// Queues shards whose results were recalled.
+    ///
+    /// A result is *recalled* when it is no longer trusted. Its shard becomes untouched again. `origin` is the event
+    /// that queues the shards.
     pub(crate) fn recall(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
         self.update(id, job, |work| {
             for run in &shards.0 {
@@ -399,19 +405,22 @@ impl Scheduler {
         }
     }
 
-    /// Marks tasks that have their row, or shards that are given up, as done.
+    /// Marks shards as done: tasks whose final outcome (their *row*) has been recorded, or shards that are given up.
     pub(crate) fn finish(&mut self, id: JobId, job: &Job, shards: Run) {
+        // Requests to cancel these tasks have nothing left to do.
         let requests = self.cancellations.range_from(&(id, shards.first)).map(|(key, _)| *key);
         for key in Vec::from_iter(requests.take_while(|key| *key <= (id, shards.last))) {
             self.cancellations.remove(&key);
         }
+        // If the task was being rerun to test an agent's reported outcome, that agent no longer waits for a verdict.
         if let Some(agent) = self.history(id, shards.first).reports.tested_agent() {
             self.track_records.update(id, agent, |record| record.unsettled.retain(|task| *task != shards.first));
         }
         self.update(id, job, |work| work.finish(job, shards));
     }
 
-    /// Adopts a job's priority and its [`Stop`].
+    /// Copies a job's priority to the queue, and takes the job out of the queue or puts it back if it has gained or
+    /// lost a [`Stop`]. Here, `is_paused` covers every kind of stop, and a job is *starved* if it is out of credits.
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         self.queue.set_priority(id, job.submitted.priority);
@@ -428,6 +437,7 @@ impl Scheduler {
         work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
         self.list_parts(id, job, activity);
+        // Only a job that can get new leases needs its slow attempts watched for speculative execution.
         if is_paused {
             self.speculation.unwatch_job(id);
         } else {
@@ -460,7 +470,7 @@ impl Scheduler {
         self.track_records.forget_job(id);
         self.notes.ended_leases.retain(|ended| ended.requeue.job != id);
         self.notes.lost_races.retain(|lost| lost.lease.job != id);
-        // This cancels the job's next top-up.
+        // This cancels the next scheduled reservation of credits for the job's running tasks.
         self.attempts.read_meter(id, Default::default(), None);
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());
     }

@@ -1,4 +1,8 @@
 //! What the current batch has to decide about attempts that have ended, or that agents have reported.
+//!
+//! Applying an event can leave a *note* here, which tells the rules that a further event has to follow in the same
+//! event batch. Notes are cleared between batches, and are not part of snapshots. In a *race*, several agents work on
+//! the same shard, and the first accepted result wins.
 
 use super::Scheduler;
 use crate::jobs::EndedAttempt;

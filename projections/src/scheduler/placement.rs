@@ -68,7 +68,7 @@ const CACHED_INPUTS_MAX: usize = 16;
 const TRACKED_UPLOAD_BYTES_MIN: u64 = 8 << 20;
 /// A pool's agent is chosen ahead of its rank only if its cache saves this much time.
 const POOLED_SAVING_US_MIN: u64 = 1_000_000;
-/// The penalty for a machine that is fully loaded by other processes.
+/// The penalty for an agent whose CPUs are all in use.
 const LOAD_PENALTY_PERMILLE: u64 = 500;
 /// The penalty for a region that has had all of the job's shards so far. It spreads a job over regions, so that the job
 /// carries on if one is cut off.
@@ -103,6 +103,7 @@ impl Locality {
         }
     }
 
+    /// Records that an agent has just used a file, and evicts the agent's oldest entry if its list is full.
     fn record_cached(&mut self, input: Digest, agent: AgentId) {
         // The list is an LRU cache. An input among its newer entries is far from eviction, and need not move.
         if let Some(cached) = self.cached.get(&agent)
@@ -151,6 +152,7 @@ impl Scheduler {
         is_eligible: impl Fn(AgentId) -> bool,
     ) -> Option<AgentId> {
         let workers = &self.workers;
+        // A candidate is a `Rank`, a tuple that ends with the agent's ID. Lower ranks are better.
         let mut candidates = workers.best_of_each_class(demand, &is_eligible);
         let holders = self.locality.cache_holders(job, shard).take(self.search_limit(CACHE_HOLDERS_SEEN_MAX));
         let holders =

@@ -13,6 +13,9 @@
 //! lowest, and then that user's job with the lowest. On every level, the lower ID wins a tie. Within a job,
 //! retries go before *untouched* shards, which have had no attempt. [`Place`] is a position in this order.
 //!
+//! In the code, the user who submitted a job is its *owner*, a requirement class (see below) is a *shape*, and a
+//! group's *clock* is the highest virtual time at which one of its members was served.
+//!
 //! # Example
 //!
 //! Project A has weight 200, project B has weight 100 and a higher ID, and every assignment is worth 600 micro-credits.
@@ -187,6 +190,9 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 
     /// Returns what `find` returns for the member with the lowest virtual time for which it finds anything.
+    ///
+    /// Only the group's members that are waiting with `shape` are considered. `find` gets a member's current virtual
+    /// time and the member.
     fn first(&self, shape: Shape, group: G, find: impl Fn(u128, M) -> Option<Place>) -> Option<Place> {
         let mut best: Option<((u128, M), Place)> = None;
         for listed_key @ (_, member) in self.members(shape, group) {
@@ -382,7 +388,10 @@ impl Queue {
 
     /// Returns the first of an owner's entries that fits the search. In a throttled project, only retries do.
     fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<Place> {
+        // Carry on behind the entries of this owner that earlier searches have dealt with.
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
+        // The entries are in separate lists for retries, started jobs and new jobs. Take the first entry that fits from
+        // each list, and then the earliest of those.
         let first_with_progress = |&progress| {
             let mut keys = self.listed(List { shape: search.shape, project, owner, progress }, from, search.room);
             let &(_, job_time, job, part) =
@@ -443,6 +452,9 @@ impl Queue {
     }
 
     /// Replaces a job's entries. Each waiting part is given with a demand of its shape, and with its size.
+    ///
+    /// If `activity` is `Arriving`, the job may have been idle, so the virtual times of the job, its owner and its
+    /// project are raised to those of their competitors.
     pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)], activity: Activity) {
         let old = self.jobs.get(&job).expect("the job is admitted");
         let is_unchanged = old.entries.len() == parts.len()
@@ -455,6 +467,7 @@ impl Queue {
         let old = old.clone();
         let mut new = Member { entries: Vec::new(), ..old };
         for &(part, ref demand, size) in parts {
+            // Shapes are numbered and reference-counted. The old entries release theirs below.
             let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
             if activity == Activity::Arriving {
                 let floor = self.catch_up(&old, &entry);
@@ -491,11 +504,14 @@ impl Queue {
     /// they would otherwise be so far behind that they kept the competitors waiting. Returns the corresponding virtual
     /// time for the entry's job. Larger entries do not count as competitors: they may fit no agent, in which case their
     /// own virtual time is stale.
+    ///
+    /// The caller raises the job's own virtual time to that result.
     fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
         let mut room = Room::default();
         room.add(entry.size);
         let passed = &Passed::default();
         let search = Search { shape: entry.shape, room: &room, passed, progress: &Progress::ALL };
+        // Find the first competitor on each level: among all projects, the project's owners, and the owner's jobs.
         let among_projects = self.first(entry.shape, &room, passed);
         let among_owners = self.first_of_project(&search, project);
         let among_jobs = self.first_of_owner(&search, project, owner);
@@ -510,6 +526,7 @@ impl Queue {
         // Otherwise a stream of tiny jobs would starve that job: each leaves after one assignment, so the virtual time
         // at which new jobs enter would never advance.
         let started = Search { progress: &[Progress::Retrying, Progress::Continuing], ..search };
+        // Prefer a started job that is no larger than this entry, and otherwise take one of any size.
         let first_started = self
             .first_of_owner(&started, project, owner)
             .or_else(|| self.first_of_owner(&Search { room: &Room::UNLIMITED, ..started }, project, owner));
@@ -522,6 +539,9 @@ impl Queue {
     }
 
     /// Charges `work`, in micro-credits, to a job, its owner and its project.
+    ///
+    /// Each of their virtual times advances by `work` divided by its weight. `STRIDE` scales the times up, so that the
+    /// division loses little precision.
     pub(super) fn charge(&mut self, job: JobId, work: u128, project_weight: u16) {
         let member = self.jobs.get_mut(&job).expect("the job is admitted");
         let Member { project, owner, priority, time, .. } = *member;
@@ -535,6 +555,8 @@ impl Queue {
         let before = Member { entries: Vec::new(), ..*member };
         member.has_had_turn = true;
         member.time += (work * STRIDE) >> priority;
+        // The keys of the entries contain the job's virtual time, so they have to move. The owner and the project are
+        // listed again at their new times too.
         for entry in &member.entries {
             self.entries.rekey(&before.key(job, entry), member.key(job, entry));
             self.owners.list(entry.shape, project, owner);

@@ -31,6 +31,11 @@
 //! Each arrow is a method of [`JobWork`]. An unverified task stays `Done`. A running task is cancelled or abandoned by
 //! being requeued first. [`RequeueReason::ending`] says which endings of an attempt lead to a backoff.
 //!
+//! An *untouched* shard has had no attempt. A *task* is a shard that runs the client's own program, and its *row* is
+//! the record of its final outcome. Short tasks can share one lease, as a *batch*. A slow attempt (a *straggler*) can
+//! get *speculative* attempts on other agents, and these *race* for the first result. A `Run` is an inclusive range of
+//! shards, and a shard's `origin` is the event that queued it.
+//!
 //! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has
 //! one [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
 
@@ -128,7 +133,8 @@ enum Awaited {
 /// The shards of an unfinished, admitted job.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct JobWork {
-    /// Whether the job gets no new leases, because it is paused, starved of credits or at its limit of concurrency.
+    /// Whether the job gets no new leases, because it is paused, starved of credits, waiting for blob quota or at its
+    /// limit of concurrency.
     pub is_paused: bool,
     /// When the job left the queue, if that was for lack of credits and it has not returned.
     pub(super) starved_at: Option<Elapsed>,
@@ -246,6 +252,7 @@ impl JobWork {
         if self.untouched.run_of(shards.first).is_some() {
             self.untouched.take(job, shards);
         }
+        // A shard without a stored record was untouched or on its first attempt, and needs only to be added to `done`.
         for shard in self.recorded(shards) {
             let can_finish = matches!(
                 self.state(shard),
@@ -257,8 +264,12 @@ impl JobWork {
         assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");
     }
 
-    /// Drops the record of a shard that is done, unless a later spot check would need it: to reserve the same raised
-    /// resources, or to choose an attempt number that has not been used by an attempt after `attempt`.
+    /// Drops the record of a shard that is done, unless a later spot check (a second computation) would need it.
+    ///
+    /// `attempt` is the attempt whose result was accepted, or 0 for a task or a shard that is given up. A spot check of
+    /// a built-in shard needs the record if the shard's resources were raised, so that it reserves as much. It also
+    /// needs the record if a speculative attempt has used a higher number than `attempt`, so that it chooses an unused
+    /// one.
     fn close_record(&mut self, job: &Job, shard: ShardIndex, attempt: AttemptNumber) {
         let history = self.history(shard);
         let may_have_raced = job.allows_speculation && history.last_attempt > attempt;
@@ -304,11 +315,13 @@ impl JobWork {
                 state => panic!("shard {shard} cannot be requeued while it is {state:?}"),
             }
             self.edit(job, shard, |Record { state, history }| {
+                // `add` records the attempt, and returns the backoff before the next one, which may be zero.
                 let ready_at = now.elapsed.after(history.add(agent, e.attempt, e.reason));
                 if e.reason == RequeueReason::Crashed {
                     history.add_crash(agent, job.has_tasks());
                 }
-                // A shard of a built-in kind waits for other agents to connect, because its failure fails the whole job.
+                // A shard of a built-in kind avoids the agents that have failed it for a while longer, so that others
+                // can connect. If it kept failing, the whole job would fail.
                 let avoids_agents = !history.setbacks.failed_by.is_empty() && !job.has_tasks();
                 let avoids_until = if avoids_agents { ready_at.after(AVOID_TIME) } else { ready_at };
                 let wait = Wait { origin: now.index, ready_at, avoids_until };
@@ -326,8 +339,10 @@ impl JobWork {
         }
     }
 
-    /// `Queued` → `Leased`. An agent that was lost can get its own attempt back. Returns the event that had requeued
-    /// it.
+    /// `Queued` → `Leased`. Returns the event that had requeued the shard.
+    ///
+    /// The attempt gets the next number, unless an agent that was lost has returned and gets its own attempt back. That
+    /// *restored* attempt keeps its number.
     pub(super) fn retry(&mut self, job: &Job, shard: ShardIndex, agent: AgentId, attempt: AttemptNumber) -> EventIndex {
         let ShardState::Queued(wait) = *self.state(shard) else { panic!("only a queued shard can be retried") };
         self.edit(job, shard, |Record { state, history }| {
@@ -361,6 +376,7 @@ impl JobWork {
 impl JobWork {
     /// Returns the state of a shard. A shard that has not been added counts as untouched.
     pub fn state(&self, shard: ShardIndex) -> &ShardState {
+        // `floor` finds the shard's own record or else the nearest earlier one, which may be that of its batch.
         match self.records.floor(&shard) {
             Some((recorded_shard, record)) if *recorded_shard == shard => &record.state,
             Some((_, Record { state: state @ ShardState::Batched(batch), .. })) if shard <= batch.last => state,
@@ -383,6 +399,9 @@ impl JobWork {
     }
 
     /// Changes a shard's record, and keeps the index in step.
+    ///
+    /// A shard without a stored record gets one, with its implied state and an empty history. The index is `waiting`,
+    /// which lists the shards that wait for a requeue, a backoff or an agent, with what their next attempt needs.
     fn edit<T>(&mut self, job: &Job, shard: ShardIndex, change: impl FnOnce(&mut Record) -> T) -> T {
         let stored = self.take_record(job, shard);
         let mut record =

@@ -2,6 +2,10 @@
 //!
 //! Nobody knows how much a shard will need, so the limit is found as in congestion control: it falls with each report,
 //! and is lifted after a time that grows with the work that was lost.
+//!
+//! An example of a *shortage* is a full disk. The *limit* is the number of leases at which the agent gets no more. A
+//! *grant* is the set of leases from one assignment, and its `held` is how many leases the agent had right after that
+//! assignment.
 
 use super::{Grant, Scheduler};
 use crate::cluster::Now;
@@ -38,7 +42,11 @@ pub struct Shortage {
 }
 
 impl Scheduler {
-    /// Limits an agent that reports a shortage, and returns how its leases end. Call it while they are live.
+    /// Limits an agent that reports a shortage, and returns the reason with which the failed shards are requeued. Call
+    /// it before their leases are ended.
+    ///
+    /// The reason is `HeldBack`, which counts against no limit on attempts, if the shards shared the agent with others
+    /// and have lost little work.
     pub(crate) fn note_shortage(&mut self, e: &ShardReportedFailed, now: Now) -> RequeueReason {
         let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
         let grant = self.leases.find(e.agent, lease).expect("only live leases can end");
@@ -52,15 +60,18 @@ impl Scheduler {
         if let Some(earlier) = same_shortage {
             until = until.max(earlier.until);
         }
-        // The agent keeps what it still has. If all of its shards have failed together, half of them may fit.
+        // The limit is the number of shards that are still running, but at least half of those that ran at the time of
+        // the assignment: if all of them have failed together, half may fit. It never exceeds the current limit.
         let cpus = worker.capacity.cpus;
         let remaining = worker.leases.min(cpus).saturating_sub(e.shards.count() as u32);
         let leases_max = remaining.max(grant.held.min(cpus) / 2).clamp(1, worker.leases_max());
+        // A finished job sets no limit, because a job's limits are lifted when it ends.
         if self.work.contains(&e.job) {
             self.set_shortage(e.agent, Some(Shortage { code: e.code, reported: now.index, leases_max, until }));
         }
 
-        // An agent that could hold a shard back after any time, or any number of times, could keep it for ever.
+        // `HeldBack` is allowed only early in an attempt, and only so often. Otherwise an agent could keep a shard from
+        // ever finishing by reporting shortages.
         let has_lost_work = self.attempts.phase(lease) >= Phase::Running || age.0 >= BACKOFF_MS_MAX;
         if !was_alone && !has_lost_work && e.attempt <= HELD_BACK_ATTEMPTS_MAX {
             RequeueReason::HeldBack

@@ -2,6 +2,10 @@
 //!
 //! Once all of a job's shards are assigned, the slowest agents determine when it finishes. Their shards are therefore
 //! given to other agents as well, and the first result wins.
+//!
+//! A *grant* is the set of leases from one assignment, and is identified by that event. It is *watched* once it has a
+//! time from which it counts as a *straggler*. Those times are on the lease clock, which stops during the hub's
+//! outages.
 
 use super::Grant;
 use crate::cluster::Deadline;

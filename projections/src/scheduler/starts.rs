@@ -3,6 +3,8 @@
 //! A task is *starting* from its assignment until the log says that it is building, running or over. That takes longer
 //! when the hub is busy. So a limit on their number, like TCP's window, matches the rate of starts to what the hub can
 //! serve, without any measure of its load.
+//!
+//! A *grant* is the set of leases from one assignment.
 
 use super::Scheduler;
 use crate::collections::CowMap;
@@ -37,6 +39,7 @@ impl Starts {
     /// Stops counting those of `tasks` that belong to a grant.
     pub fn remove(&mut self, grant: &super::Grant, tasks: &Runs) {
         let key = (grant.assigned_at.elapsed, grant.assigned);
+        // The grant's tasks may all have stopped counting already.
         if !self.tasks.contains(&key) {
             return;
         }
@@ -59,6 +62,8 @@ impl Scheduler {
         if !job.has_tasks() {
             return u64::MAX;
         }
+        // Any job may fill the normal window. A job with few running tasks may go on up to twice the window, but only
+        // until it has `SMALL_JOB_TASKS` of them.
         let allowed_as_small = (self.search_limit(SMALL_JOB_TASKS) as u64).saturating_sub(job.running_count());
         let room_in = |window: u64| window.saturating_sub(self.starts.count);
         room_in(self.start_window()).max(room_in(2 * self.start_window()).min(allowed_as_small))

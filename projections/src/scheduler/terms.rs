@@ -1,6 +1,18 @@
 //! How long a lease lasts: its term, its grace period after a disconnect, and the allowance that bounds its renewals.
 //!
 //! All three grow with the size of the shard, which is its expected run time or, if that is more, its age.
+//!
+//! * The *term* is the time until the lease's `deadline`. From the middle of a term, the lease can be renewed.
+//! * The *grace period* is how long a disconnected agent keeps the lease.
+//! * The *allowance* is the time that the whole attempt may take. It ends at the lease's `limit`.
+//!
+//! A *grant* is the set of leases from one assignment, which share these times. It is *withdrawn* if the consent to its
+//! tasks has ended. A *task* runs the client's own program and has a time limit, whereas a shard of a built-in kind has
+//! an estimate from the *cost model*. A *spot check* computes a shard again to verify its result. A *prefetched* shard
+//! reserves nothing, and waits in its agent's queue.
+//!
+//! Deadlines and limits are on the *lease clock*, which stops during the hub's outages. `Cluster::deadline` converts a
+//! date to a reading of that clock, and `Leases::retime` applies a change to each of an agent's grants.
 
 use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Deadline};
@@ -108,7 +120,11 @@ pub(super) fn halfway(cluster: &Cluster, start: Timestamp, term: DurationMs) -> 
 }
 
 impl Scheduler {
-    /// Returns the terms of new leases. `overruns` is the number of earlier attempts at them that ran out of time.
+    /// Returns how long new leases of `shards` on `agent` are expected to take, and their allowance. Both count from
+    /// the assignment.
+    ///
+    /// `role` says whether the leases are work or spot checks. `overruns` is the number of earlier attempts at them
+    /// that ran out of time.
     pub(crate) fn terms(
         &self,
         jobs: &Jobs,
@@ -128,6 +144,7 @@ impl Scheduler {
         };
         let job = &jobs[id];
         let shard_ms = assumed_ms(job, shards.0[0].first);
+        // The turnaround is the job's typical time from an assignment to the acceptance of its result.
         let expected_ms = job.turnaround_ms().max(shard_ms);
         if let Some(limit) = job.time_limit(shards.0[0].first) {
             // A task is allowed its time limit plus time for transfers. Only the latter doubles after each overrun: the
@@ -137,6 +154,7 @@ impl Scheduler {
             return Terms { expected: DurationMs(expected_ms), allowance };
         }
         let allowance_ms = if role.is_work() {
+            // Allow for downloading the inputs that the agent lacks, and for uploading outputs of the same size.
             let transfer_ms = self.lacking_bytes(job, shards.0[0].first, agent) / TRANSFER_BYTES_PER_MS_MIN * 2;
             expected_ms
                 .saturating_mul(ALLOWANCE_FACTOR)
@@ -161,6 +179,9 @@ impl Scheduler {
     }
 
     /// Returns the event that renews those of an agent's grants that it is still working on, or `None` if none is due.
+    ///
+    /// `is_running` says whether the agent has reported that it is working on a lease. `epoch` identifies the agent's
+    /// session.
     pub fn renewal(
         &self,
         (agent, epoch): (AgentId, Epoch),
@@ -207,6 +228,8 @@ impl Scheduler {
     }
 
     /// Gives every attempt back the time that an outage of the storage may have cost it, and some `slack`.
+    ///
+    /// `outage` is how long the outage has lasted.
     pub(crate) fn extend_allowances(&mut self, outage: DurationMs, slack: DurationMs, now: Elapsed) {
         let holders: BTreeSet<AgentId> = self.leases.iter().map(|(agent, _)| agent).collect();
         for agent in holders {
@@ -214,6 +237,7 @@ impl Scheduler {
                 if grant.withdrawn.is_none() {
                     // An attempt that began during the outage has lost only its own age.
                     let lost_ms = outage.min(grant.age(now)).0;
+                    // Terms may have run past the limit during the outage, so the new limit is at least the deadline.
                     let limit_ms = grant.limit.0.saturating_add(lost_ms).max(grant.deadline.0);
                     grant.limit = Deadline(limit_ms.saturating_add(slack.0));
                 }
@@ -243,12 +267,15 @@ impl Scheduler {
         };
         let age = grant.age(cluster.timeline().now().elapsed);
         let allowance = match status.phase {
+            // Here, `limit` is the task's time limit, and the grace period is the extra time that the program gets to
+            // stop.
             Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
             // Wait at least as long as the attempt has taken so far, since giving up would mean repeating all of that
             // work.
             _ => TASK_PHASE.max(age),
         };
         let assigned = grant.assigned;
+        // The new allowance counts from now. `extend_limit` never lowers the limit.
         let allowance_end = cluster.deadline(at.after(allowance));
         if grant.withdrawn.is_none() {
             self.leases.extend_limit(agent, assigned, allowance_end);
@@ -265,6 +292,7 @@ impl Scheduler {
         // leases that use it.
         let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..in_use });
         self.workers.connect(e, now);
+        // Note the tasks that the agent has kept running, so that it can get back the leases that it has lost.
         self.notes.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         self.leases.retime(e.agent, |grant| {
             if has_room && grant.gpus.is_within(capacity) {

@@ -3,6 +3,9 @@
 //!
 //! A sample is the time from the assignment of a grant to the acceptance of its last result. While an agent holds
 //! `held` leases and runs `cpus` of them at a time, one lease accounts for `cpus / held` of that time (Little's law).
+//!
+//! The *cost model* is a job's own estimate of the time for one shard, and a *grant* is the set of leases from one
+//! assignment.
 
 use crate::collections::CowMap;
 use alloc::string::String;
@@ -41,7 +44,8 @@ pub struct TimingProfile {
 }
 
 impl TimingProfile {
-    /// Returns the profile after one more sample.
+    /// Returns the profile after one more sample, in which a shard took `took_us` and the cost model expected
+    /// `cost_us`. `previous` is `None` for the first sample, and `index` is the event that accepted the result.
     fn after(previous: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
         let took_us = took_us.clamp((cost_us / RATIO_MAX).max(1), cost_us.saturating_mul(RATIO_MAX));
         // Decaying sums, unlike a mean of ratios, give long shards more weight than short ones.

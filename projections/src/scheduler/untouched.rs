@@ -1,4 +1,7 @@
 //! The shards of a job that are waiting for their first attempt, as ranges that can be searched by size.
+//!
+//! Such shards are *untouched*, and a *run* is an inclusive range of them. A run's *size* is the resources that its
+//! first shard needs, and its `origin` is the event that queued it. Runs are stored under their last shard.
 
 use super::queue::{Room, Smallest};
 use crate::collections::{Bound, CowMap};
@@ -116,6 +119,7 @@ impl Untouched {
     fn insert(&mut self, job: &Job, mut rest: Run, origin: EventIndex) {
         let stage = job.stage_of(rest.first).expect("untouched shards are planned");
         loop {
+            // The number of consecutive shards, from the first of `rest` on, that need the same resources.
             let alike_count = stage.needs.alike_count(stage.local(rest.first));
             let is_cut = alike_count < rest.count() && self.runs.len() < CUT_RUNS_MAX;
             let last = if is_cut { rest.first + (alike_count - 1) as ShardIndex } else { rest.last };

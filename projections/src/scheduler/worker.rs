@@ -1,4 +1,14 @@
 //! One agent as the scheduler sees it: its reservations, its window of prefetched shards, and its rank.
+//!
+//! A long shard *reserves* its resources on the agent. A short one is *prefetched* instead: it reserves nothing, and
+//! waits in the agent's queue. The *window* is the number of prefetched shards that the agent may hold. It adapts to
+//! the *turnaround*, the time from an assignment to the acceptance of its result. A lease is *set aside* if it has
+//! given up its reservation while the agent builds the job's software.
+//!
+//! An agent's *trust level* caps its leases of built-in kinds, but not those of *tasks*, which run the client's own
+//! programs. After a *shortage*, such as a full disk, all of its leases are capped for a while. The *rank* orders the
+//! agents that have room, lowest first. An agent's *slowdown* is its run time as a percentage of that of similar
+//! agents. A *pooled* agent runs on a machine that was started on demand, and that is given back when it is idle.
 
 use super::cpu_time::CpuTime;
 use super::leases::Released;
@@ -142,6 +152,7 @@ impl Worker {
         if self.is_draining {
             return 0;
         }
+        // The window is meant for all CPUs, so scale it to the share that can run these shards.
         let scaled_window = (self.window * parallel_count).div_ceil(cpus);
         // Leases that wait for a software build count against the maximum. Otherwise an agent could collect any number
         // of leases by claiming to be building.
@@ -181,6 +192,8 @@ impl Worker {
 
     /// Returns the number of shards with this demand that the agent can be given now, in one grant.
     pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
+        // Shards that reserve nothing are limited by the window, and all others by the free resources. `count_of`
+        // returns how many times a shard's needs fit into those.
         let room = match self.reservation_for(demand) {
             Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
             _ if self.free_leases() == 0 => 0,
@@ -188,6 +201,7 @@ impl Worker {
         };
         // GPUs are chosen for each grant, so shards that need them cannot share one.
         let room = if demand.required.gpu.is_some() { room.min(1) } else { room };
+        // Only tasks need consent.
         let is_for_tasks = demand.consent.is_some();
         room.min(self.lease_room(is_for_tasks)).min(self.shortage_room())
     }
@@ -243,10 +257,12 @@ impl Worker {
         (self.capacity.cpus * LEASES_PER_CPU).max(1)
     }
 
-    /// Returns the agent's [`Rank`]. The penalty grows with its failures, the slowness of its link and its load.
+    /// Returns the agent's [`Rank`]: its expected delay, a penalty and its ID, which are compared in that order. The
+    /// penalty grows with the agent's failures, the slowness of its link and its load.
     pub(super) fn compute_rank(&self, id: AgentId) -> Rank {
         // The delay is how full one more lease would make the window, in eighths, scaled by the agent's slowdown.
         let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
+        // In the penalty, 1.6% of failed attempts weigh as much as 64 ms of transfer time, and 10% of load as 1 ms.
         let unreliability = u32::from(1000 - self.reliability_permille) / 16;
         let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
         let penalty = unreliability * 64 + transfer_ms.min(10_000) as u32 + u32::from(self.load_permille / 100);
@@ -255,7 +271,8 @@ impl Worker {
             return (delay, penalty, id);
         }
         // Among a pool's agents, the fullest goes first. Spreading work evenly would keep all of the machines from
-        // shutting down.
+        // shutting down. So those with an idle CPU share one delay, and each idle CPU adds to their penalty. A pooled
+        // agent that is full or slow ranks behind them.
         match self.capacity.cpus.saturating_sub(self.reserved.cpus + self.prefetched) {
             idle_cpus @ 1.. if !self.is_slow() => (POOLED_DELAY, POOLED_PENALTY + unreliability * 64 + idle_cpus, id),
             _ => (delay.max(POOLED_DELAY + 1), penalty, id),
@@ -271,6 +288,7 @@ impl Worker {
 
     /// Adds `count` leases, each of which reserves `per_lease`.
     pub(super) fn take_leases(&mut self, job: JobId, count: u64, per_lease: Resources, are_tasks: bool) {
+        // Widen the range of the jobs that the agent has worked on.
         let (oldest, newest) = self.jobs.unwrap_or((job, job));
         self.jobs = Some((oldest.min(job), newest.max(job)));
         self.leases += count as u32;
@@ -300,7 +318,8 @@ impl Worker {
         self.freed_by = freed_by;
     }
 
-    /// Frees what some ended leases have held.
+    /// Frees what some ended leases have held. `freed_by` is the event that counts as the cause of the agent's next
+    /// assignment.
     pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
         let Released { count, prefetched_count, set_aside_count, reserved, are_tasks, .. } = *released;
         self.leases -= count as u32;
@@ -334,6 +353,7 @@ impl Worker {
             mean => (mean - mean / 8 + sample / 8).max(1),
         };
 
+        // An agent that is limited by the hub gets higher turnaround targets, and a larger minimum window.
         let is_hub_bound = accepted_in_batch * 2 > u64::from(self.window);
         let (grow_below_ms, shrink_above_ms) =
             if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
@@ -344,6 +364,8 @@ impl Worker {
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
         let grow_below_ms = grow_below_ms + transit_ms;
         let shrink_above_ms = shrink_above_ms + 2 * transit_ms;
+        // For short tasks, the minimum window holds `TASK_WINDOW_MS` of work for each CPU, plus the tasks that finish
+        // during one task's round trips. For other shards, this closure returns 0.
         let tasks_finished_in =
             |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cpus) * ms / time.0.max(1));
         let wanted_window_min = tasks_finished_in(TASK_WINDOW_MS).max(window_min.into())
@@ -353,8 +375,10 @@ impl Worker {
             // Jump straight to the minimum window, because doubling up to it would take several round trips.
             self.window = window_min;
         } else if self.free_leases() == 0 && (self.turnaround_16ms < grow_below_ms * 16 || self.window < window_min) {
+            // The window is used up, and either results come back quickly or it is below its minimum.
             self.window *= 2;
         } else if self.turnaround_16ms > shrink_above_ms * 16 && self.window > window_min {
+            // Shards are waiting too long in the agent's queue.
             self.window = (self.window * 3 / 4).max(window_min);
         }
         self.accepted_count += count;

@@ -1,4 +1,17 @@
 //! All agents as the scheduler sees them, indexed by class and by their rank among those with room.
+//!
+//! A `Worker` is the scheduler's record of an agent. A *class* is a group of agents with the same capabilities, and
+//! classes are numbered and reference-counted. An agent is *ready*, or has *room*, if it can take another lease. The
+//! index `ready` lists those agents by class and *rank*, a tuple that ends with the agent's ID, lowest (best) first.
+//! Searches of that index test `ResourceBounds`, which describe either one agent or a group that can be skipped.
+//!
+//! * A `Demand` is what a shard requires of its agent. Its *size* is its resources, and its *shape* is the demand
+//!   without CPUs, memory and disk space.
+//! * An agent is *withheld* if it is kept free for a large shard that fits nowhere yet, so that smaller shards cannot
+//!   starve that one.
+//! * An agent is *barred* from a shard by its own record, for example because it keeps failing the job's tasks.
+//! * An agent's *window* is the number of short shards that it may hold without reserving anything for them.
+//! * An agent is *in grace* while it is disconnected and still holds leases.
 
 use super::worker::{Rank, Worker};
 use super::{AgentClass, Outvoted, Room};
@@ -180,7 +193,8 @@ impl Workers {
         self.ready_classes(shape, ANY_FREE_GPU).next().is_some()
     }
 
-    /// Returns the sizes of one shape for which an agent has room now, or for which one could be withheld.
+    /// Returns the sizes of one shape for which an agent has room now, or for which one could be withheld. A search of
+    /// the queue can skip any work that is larger.
     ///
     /// `blocked` has the sizes for which agents are withheld already. No agent that could run one of those is withheld
     /// for later work of the same shape, which has to wait until it is first in line.
@@ -189,6 +203,8 @@ impl Workers {
         // An agent that could be withheld offers its whole capacity, and any other only what it has free.
         let offered_size =
             |bounds: &ResourceBounds| if bounds.suits_any(blocked) { bounds.free_max } else { bounds.capacity_max };
+        // The search skips the agents that offer nothing beyond the sizes found so far. It reads `room` while the loop
+        // adds to it, which is why that is a `RefCell`.
         let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offered_size(bounds));
         for (.., id) in self.ready_classes(shape, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room)) {
             let worker = &self[id];
@@ -215,7 +231,8 @@ impl Workers {
     /// Returns the eligible agents that are closest to having room for `count` shards that do not fit now.
     ///
     /// Without new reservations they only get emptier, so later batches choose the same ones until the shards fit. The
-    /// choice is among the best `seen_max` eligible agents of each class. For `blocked`, see [`Workers::room`].
+    /// choice is among the best `seen_max` eligible agents of each class. `blocked` has the sizes of earlier work for
+    /// which agents are withheld already, and an agent that is large enough for one of those is left out.
     pub(crate) fn closest_to_room(
         &self,
         demand: &Demand,
@@ -231,12 +248,14 @@ impl Workers {
         };
         let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
         let mut agents: Vec<AgentId> = self.ready_classes(demand, ANY_FREE_GPU).flat_map(best_of).collect();
+        // The agents that have reserved the least come first.
         agents.sort_by_cached_key(|id| (self[*id].reserved, *id));
         // Keep only as many agents as it takes to hold `count` shards.
         agents.retain(|id| {
             if count == 0 {
                 return false;
             }
+            // A short shard reserves nothing, but still needs its size in order to run.
             let per_shard = self[*id].reservation_for(demand).at_least(size);
             count = count.saturating_sub(self[*id].capacity.count_of(per_shard).into());
             true
@@ -280,6 +299,7 @@ impl Workers {
             .provider_classes
             .of(*provider)
             .filter(|(class, agent_count)| Some(**class) != *old_class || **agent_count != 1);
+        // Count the classes other than the new one, which then needs one more place.
         let other_count = remaining_classes.filter(|(class, _)| self.classes[**class] != new_class).count();
         ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
             detail: alloc::format!("provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes"),
@@ -316,6 +336,8 @@ impl Workers {
     }
 
     /// Starts an agent's session, with the class and the capacity that it declares now.
+    ///
+    /// Any session that is still on record ends first.
     pub(super) fn connect(&mut self, e: &AgentJoined, now: Now) {
         let index = now.index;
         let at = now.clocks();
@@ -325,7 +347,8 @@ impl Workers {
             worker.is_connected = true;
             worker.is_draining = false;
             worker.freed_by = index;
-            // Taking nothing accrues the time so far at the old number of CPUs, before that changes.
+            // `cpu_time` tracks how much CPU time the agent can bill. Taking nothing from it adds the time so far at
+            // the old number of CPUs, before that number changes.
             worker.cpu_time.take(0, worker.capacity.cpus, at);
             worker.set_time_left(e.capabilities.time_left, now.elapsed);
             worker.capacity = e.capabilities.resources(e.cpus);
@@ -386,6 +409,7 @@ impl Workers {
         let old_gpu_permille = worker.reserved.gpu_permille;
         let old_resources = (worker.reserved, worker.capacity);
         change(worker);
+        // Keep the window within the cap of the agent's trust level, which does not apply to tasks.
         let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
         worker.window = worker.window.min(lease_limit).min(worker.window_max());
         if is_in_grace(worker) != was_in_grace {
@@ -408,6 +432,7 @@ impl Workers {
                 self.classes.release(class);
             }
         }
+        // If the agent has room, list it again. With GPUs in use, it goes under a class that has only its free GPUs.
         if let (Some(rank), Some(mut class)) = (rank, worker.class) {
             if worker.reserved.gpu_permille > 0 {
                 class = self.classes.acquire(self.classes[class].with_free_gpus(worker.free().gpu_permille));

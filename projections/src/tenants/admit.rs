@@ -1,4 +1,9 @@
 //! Admission of idempotency keys, and of facts about projects and blobs.
+//!
+//! A *fact* is an event that reports something from outside, and admission checks it before it enters the log. A client
+//! sends an *idempotency key* so that a repeated request takes effect only once. Such keys are remembered for a day,
+//! and are unique within a *scope*: the project or the provider of the API key. In a `RequestOrigin`, `key` is the API
+//! key and `idempotency` is the idempotency key. A *blob* is a stored file, addressed by its digest.
 
 use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants, USER_IDEMPOTENCY_COUNT_MAX};
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
@@ -61,6 +66,7 @@ impl Tenants {
             }
             Event::QuotaSet(e) => {
                 let current = self.require(e.project)?.quota_set;
+                // This is a compare-and-swap: `replaces` is the event that set the quota which the client has seen.
                 ensure(e.replaces.is_none_or(|seen| seen == current), || Rejection::StaleEtag { current })
             }
             Event::ProjectRetentionSet(e) => self.require_access(fact.origin.as_ref(), e.project).map(drop),
@@ -94,6 +100,7 @@ impl Tenants {
         let bytes_max = project.blob_bytes_max();
         let count_max = project.blob_count_max();
         let used = self.blobs.usage(e.project);
+        // A blob that a job writes may take the project beyond its quota, so `room` can be more than the quota leaves.
         let room = self.blob_room(e.project, e.job);
         ensure(e.bytes <= room.bytes && room.blobs > 0, || Rejection::QuotaExceeded {
             detail: alloc::format!(

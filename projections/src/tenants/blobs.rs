@@ -4,13 +4,17 @@
 //!
 //! * An upload holds it until it is deleted. An *implicit* upload holds it only until a job uses it, and each job that
 //!   does holds it until the job is deleted.
-//! * An unfinished job holds its inputs and everything that it writes. Until its manifest has been read, any blob may be one of
-//!   its inputs, so those that lose their last holder are *spared* until then.
+//! * An unfinished job holds its inputs and everything that it writes. Until its *manifest* (its list of files) has
+//!   been read, any blob may be one of its inputs, so those that lose their last holder are *spared* until then.
 //! * A job that succeeded holds its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote.
 //!
 //! What tasks upload is only counted here; see [`TaskBlobs`]. The same goes for all but the latest blobs of the
 //! additions to an open job.
+//!
+//! An upload is *implicit* if a client made it only in order to submit a job. Each such upload is a *claim* on the blob
+//! (`claim_count`), which a job takes over when it uses the blob. An *addition* adds tasks to a job that is still open.
+//! `Blobs::update` has to follow every change to a blob's holders, because it removes a blob that has none.
 
 use super::user_storage::UserStorage;
 use super::{TaskBlobs, Upload};
@@ -203,7 +207,8 @@ impl Blobs {
         self.usage.iter().map(|(_, usage)| usage.bytes).sum()
     }
 
-    /// Returns what each job of a project holds. This reads all of their holds.
+    /// Returns the size of the blobs that each job of a project holds, and how much of that nothing else holds. This
+    /// reads all of the jobs' holds.
     pub fn footprints(&self, project: ProjectId) -> BTreeMap<JobId, Footprint> {
         let mut footprints: BTreeMap<JobId, Footprint> = BTreeMap::new();
         let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
@@ -212,6 +217,7 @@ impl Blobs {
             let is_shared = blob.is_uploaded || blob.claim_count > 0 || self.holders(project, digest).nth(1).is_some();
             footprints.entry(*job).or_default().add(blob.bytes, is_shared);
         }
+        // Task uploads are known only as one total per `source` job, which the jobs that reuse it hold as well.
         for (source, bytes) in self.of_tasks.sizes(project) {
             let is_shared = self.of_tasks.holders(source).nth(1).is_some();
             for job in self.of_tasks.holders(source) {
@@ -346,7 +352,8 @@ impl Blobs {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
             blob.is_implicit |= e.is_implicit;
             blob.claim_count = blob.claim_count.saturating_add(e.is_implicit.into());
-            // Only someone who has shown the contents can make a blob public.
+            // Only someone who has shown the contents can make a blob public. With `is_reused`, the client has skipped
+            // the upload and sent only the digest.
             if !e.is_private && !e.is_reused {
                 blob.is_private = false;
             }
@@ -363,6 +370,7 @@ impl Blobs {
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
         let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
         let colleagues_upload = existing.filter(|blob| blob.owner != user).cloned();
+        // The role matters only if a job has written the blob. The files that a job names are its outputs.
         let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
         self.record(e, user, role, now);
         self.update(e.project, e.digest, |blob| match colleagues_upload {
@@ -378,6 +386,9 @@ impl Blobs {
     }
 
     /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that hold them now.
+    ///
+    /// Each blob gets one more claim, as if it had just been uploaded implicitly. Blobs that are missing or not visible
+    /// are skipped.
     pub(crate) fn pin(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
         for digest in digests {
             if self.visible(project, digest).is_some() {
@@ -407,7 +418,8 @@ impl Blobs {
 
     /// If a job holds too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
     ///
-    /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob).
+    /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob), or `None` if the job is
+    /// within the limit. `owner` is the job's owner, towards whose storage the blob then counts.
     pub(crate) fn evict_added(
         &mut self,
         project: ProjectId,
@@ -437,6 +449,8 @@ impl Blobs {
         if is_unread {
             return;
         }
+        // `unlisted` has the jobs with unread manifests. A blob was spared for the newest such job at the time and all
+        // older ones, so it can go once only newer jobs are left. Job IDs ascend with time.
         let oldest_unread = self.unlisted.of(project).next().copied();
         let unneeded = self
             .spared
@@ -460,6 +474,7 @@ impl Blobs {
                 self.remove_holder(project, digest, job);
             }
             self.update(project, digest, |blob| {
+                // `finished_count` is the number of finished jobs that hold the blob.
                 if is_kept {
                     blob.finished_count += 1;
                 }
@@ -470,6 +485,7 @@ impl Blobs {
 
     /// Releases all that a finished job holds.
     pub(crate) fn delete_job(&mut self, project: ProjectId, job: JobId) {
+        // Release what tasks have uploaded first. Only the totals that no other job holds are freed.
         for (owner, freed) in self.of_tasks.release(job) {
             self.of_users.free(project, owner, freed.bytes);
             self.free(project, freed);
@@ -506,6 +522,7 @@ impl Blobs {
     fn update(&mut self, project: ProjectId, digest: Digest, change: impl FnOnce(&mut Blob)) {
         let is_held = self.holders(project, &digest).next().is_some();
         let blob = self.known.get_mut(&(digest, project)).expect("a blob exists while it is held");
+        // Take the blob out of the indexes for blobs that no job holds. It is put back below where that still applies.
         self.unused.remove(&(project, (blob.used_at, digest)));
         self.unclaimed.remove(&(blob.used_at, (project, digest)));
         self.spared.remove(&(project, digest));

@@ -1,4 +1,9 @@
 //! Projects and what they own: quotas, users, API keys, idempotency keys and blobs.
+//!
+//! A client sends an *idempotency key* so that a repeated request takes effect only once. Such keys are remembered for
+//! a day, and are unique within a *scope*: the project or the provider of the API key. In a `RequestOrigin`, `key` is
+//! the API key and `idempotency` is the digest of the idempotency key. A *blob* is a stored file, addressed by its
+//! digest.
 
 mod admit;
 mod blobs;
@@ -153,6 +158,7 @@ impl Tenants {
         let Some(project) = self.project(id) else { return UploadLimit::default() };
         let used = self.blobs.usage(id);
         let factor = if job.is_some() { 2 } else { 1 };
+        // The room is capped at the quota, so that no single blob can exceed it.
         let room = |quota: u64, used: u64| quota.saturating_mul(factor).saturating_sub(used).min(quota);
         UploadLimit {
             bytes: room(project.blob_bytes_max(), used.bytes),

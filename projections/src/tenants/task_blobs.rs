@@ -2,6 +2,9 @@
 //!
 //! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and
 //! the jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
+//!
+//! A *source* is a job whose tasks have uploaded blobs. Its *holders* are the source itself and the jobs that reuse it,
+//! and its blobs are freed when the last holder is deleted.
 
 use super::BlobUsage;
 use crate::collections::{CowMap, CowSet};

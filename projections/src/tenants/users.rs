@@ -1,6 +1,14 @@
 //! Users and their API keys.
 //!
 //! Neither is ever forgotten, because jobs and events refer to them. Requests can therefore create only so many.
+//!
+//! An *operator* has a key with the scope `cluster:admin`, and a *permanent admin* is such a key that does not expire.
+//! An *administrator* is a user with the role `Admin` in one project. A *provider key* belongs to a provider of agents,
+//! and has no user. An *invitation* is a key that has no scopes until its holder accepts it with a new secret. A key's
+//! *issuer* is the user who gave its holder access.
+//!
+//! A *fact* is an event that reports something from outside. The `admit` functions check a fact before it enters the
+//! log, so that applying it cannot fail.
 
 use crate::cluster::Now;
 use crate::collections::{CowMap, CowSet};
@@ -192,6 +200,7 @@ impl Users {
                 // Only an operator may revoke the last key of a project's last administrator, since an operator can
                 // issue a new one.
                 let is_operator = by.is_some_and(|by| by.has(Scope::ClusterAdmin));
+                // The last condition holds if the user has no other key that works.
                 if !is_operator
                     && let Some(user) = key.user
                     && self.keys_of(user).all(|(id, other)| id == e.key || !other.is_live(at) || other.is_invitation)
@@ -240,6 +249,7 @@ impl Users {
             Rejection::out_of_range("/scopes", "must list at least one scope, without duplicates")
         })?;
         ensure(!e.is_invitation || e.expires_at.is_some(), || Rejection::internal("an invitation must expire"))?;
+        // The key is for an existing user of the same project. Otherwise it creates a user, who is named by the label.
         match e.user {
             Some(id) => ensure(self.require(id)?.project == e.project, || Rejection::not_found(format!("user {id}")))?,
             None => self.check_new_name(if e.is_invitation { "/name" } else { "/label" }, e.project, &e.label)?,
@@ -256,6 +266,8 @@ impl Users {
     }
 
     /// Checks that a user's name is valid, not reserved, and unique within the project.
+    ///
+    /// `pointer` is the JSON pointer to the request's field that a rejection names.
     fn check_new_name(&self, pointer: &str, project: Option<ProjectId>, name: &str) -> Admitted {
         check_name(pointer, name)?;
         let is_reserved = matches!(name, "self" | "*") || name.parse::<UserId>().is_ok() || name.trim() != name;
@@ -270,6 +282,9 @@ impl Users {
     }
 
     /// Checks that a user is not the only administrator who can still act for their project.
+    ///
+    /// `action` says in a rejection what the request was trying to do. An administrator can act while they have a key
+    /// that works.
     fn check_admin_remains(&self, action: &str, id: UserId, at: Timestamp) -> Admitted {
         let user = self.require(id)?;
         let is_active_admin =
@@ -302,9 +317,11 @@ impl Users {
             Event::KeyCreated(e) => self.create_key(e, by, now),
             Event::KeyRevoked(e) => {
                 self.change_key(e.key, |key| key.revoked = Some(index));
+                // Invitations that were created with this key, and have not been accepted, end with it.
                 self.revoke_where(index, |key| key.is_invitation && key.created_with == Some(e.key));
             }
             Event::InvitationAccepted(e) => self.change_key(e.key, |key| {
+                // The invitation becomes a normal key, with the secret that its holder has chosen.
                 key.is_invitation = false;
                 key.expires_at = None;
                 key.digest = e.digest;
@@ -333,6 +350,8 @@ impl Users {
     }
 
     /// Adds a key, and a new user if it names neither a user nor a provider. An invitation replaces earlier ones.
+    ///
+    /// `by` is the key with which the request was made. A new user is named by the key's label.
     fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, now: Now) {
         let index = now.index;
         let creator = by.and_then(|id| self.key(id));

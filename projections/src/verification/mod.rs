@@ -2,6 +2,10 @@
 //!
 //! This module holds the state. The rules that need other subsystems, such as choosing an agent for a spot check, are
 //! in `rules/builtin` and `rules/tasks`.
+//!
+//! An *anchor* is an agent that the operator trusts. A *verdict* is an event that finds an agent wrong, and it
+//! *recalls* the earlier results that rest on that agent. A result is *decisive* if it determines the size or price of
+//! later stages, or is its stage's only result.
 
 mod recalls;
 mod report;
@@ -267,6 +271,9 @@ impl Verification {
     }
 
     /// Records the final tally of a succeeded job's spot checks, and drops the rest of its verification state.
+    ///
+    /// `provider_count` is the number of providers that computed the result. `is_unconfirmed` says that a decisive
+    /// result rests on one provider that is not an anchor.
     pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32, is_unconfirmed: bool) {
         let mut checks = self.of_job(id);
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);

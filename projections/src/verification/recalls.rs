@@ -116,6 +116,7 @@ impl Recalls {
     /// delivered each.
     pub(crate) fn take_replaced(&mut self, job: JobId, count: u64) -> Vec<AgentId> {
         let mut agents = Vec::new();
+        // Take one result at a time from the first agent that has any left, and drop that agent's entry at zero.
         while (agents.len() as u64) < count {
             let Some((agent, unmatched_count)) =
                 self.replaced.of(job).next().map(|(agent, unmatched_count)| (*agent, *unmatched_count))

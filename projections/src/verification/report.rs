@@ -66,11 +66,13 @@ impl JobChecks {
         if verify == Some(Verify::None) || !has_evidence || all_missed || self.is_unconfirmed {
             return ("none", "1".into());
         }
+        // A job that has missed any check gets only the standard assurance, whatever it asked for.
         let assurance = match verify {
             _ if self.missed_count > 0 => "standard",
             Some(Verify::Critical | Verify::Quorum { .. }) => "critical",
             None | Some(Verify::None | Verify::Standard | Verify::Redundant { .. }) => "standard",
         };
+        // Both shares are in parts per million.
         let missed_ppm = (self.missed_count * 1_000_000).div_ceil((self.missed_count + self.confirmed_count).max(1));
         let bound = match self.recent.wrong_ppm_max() + missed_ppm {
             1_000_000.. => "1".into(),

@@ -1,4 +1,8 @@
 //! Spot checks: results that are sampled at random and recomputed by other agents.
+//!
+//! The agent that recomputes a result is its *verifier*, and that agent's result is an *answer*. An *anchor* is an
+//! agent that the operator trusts. A check is *open* until it is closed, and *waiting* while no agent is working on it.
+//! `self.notes` holds what the current batch's decisions still have to handle.
 
 use crate::cluster::Now;
 use crate::collections::{CowMap, CowSet};
@@ -303,6 +307,8 @@ impl SpotChecks {
     }
 
     /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
+    ///
+    /// An answer to the check's latest attempt also makes the check ready again, in case it needs a further answer.
     pub(crate) fn answer(&mut self, answer: SignedResult, now: Now) -> bool {
         // The attempt may stem from an earlier check of the same result, which was closed without waiting for it.
         let is_current =
@@ -376,6 +382,9 @@ impl SpotChecks {
     }
 
     /// Forgets everything about the results of some shards.
+    ///
+    /// That includes their chosen and open checks, their places in samplers, and their confirmations. `is_forgotten`
+    /// selects the shards.
     pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
         self.notes.chosen.retain(|chosen| chosen.result.lease.job != job || !is_forgotten(chosen.result.lease.shard));
         let open = self.of_job(job).map(|(shard, _)| shard);

@@ -1,4 +1,7 @@
 //! The machines on which a user's tasks in place keep failing. A streak spans jobs, since many have only one task.
+//!
+//! A task runs *in place* if it runs in the user's own folder. A *streak* is a machine's failures since its last
+//! success, and a *paused* machine gets none of that user's tasks in place.
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -62,6 +65,7 @@ impl Streaks {
             streak.pause = DurationMs((streak.pause.0 * PAUSE_FACTOR).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX));
             streak.until = now.after(streak.pause);
         }
+        // A new streak may take the user over the limit. Drop the one whose last failure is oldest.
         if streak.failure_count == 1
             && self.streaks.of(user).count() > USER_STREAKS_MAX
             && let Some((stalest, _)) = self.streaks.of(user).min_by_key(|(_, streak)| streak.failed_at)

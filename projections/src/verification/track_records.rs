@@ -1,4 +1,7 @@
 //! How each agent has fared in each unfinished job of tasks.
+//!
+//! A *report* is how an agent says that its attempt has ended. It is *contradicted* if the task then fares better on
+//! another agent. A job's *norm* is the sum of the successes and contradictions of its agents.
 
 use super::{OutcomeKind, ReportedOutcome};
 use crate::collections::{CowMap, CowSet, ShardSet};
@@ -75,12 +78,15 @@ impl TrackRecord {
     }
 
     /// Counts the contradiction of a report. Attempts that were lost together, as in a reboot, count once.
+    ///
+    /// `by` has the agents that had the result which stands.
     pub(crate) fn contradict(&mut self, report: &ReportedOutcome, by: &[AgentId]) {
         for agent in by {
             if self.contradicted_by.len() < 2 && !self.contradicted_by.contains(agent) {
                 self.contradicted_by.push(*agent);
             }
         }
+        // An attempt that began before the last counted loss was recorded may have been lost along with that one.
         if report.kind == OutcomeKind::NoResult {
             if report.ended.start.is_some_and(|start| start.index < self.last_counted_loss) {
                 return;

@@ -1,4 +1,8 @@
 //! How far each agent is trusted.
+//!
+//! An *anchor* is an agent that the operator trusts. Any other agent starts on probation. A quarantined agent gets one
+//! lease at a time, or none if it is also *suspended*. A provider gets a *strike* for each of its agents that is proven
+//! wrong, and can be suspended as a whole. An agent's *holdback* is its earnings that have not been released yet.
 
 mod notes;
 
@@ -166,7 +170,8 @@ impl Trust {
         self.reputations.insert(id, Reputation { trust_level, ..Reputation::default() });
     }
 
-    /// Changes an agent's trust level, works out whether it is suspended, and restarts its streaks.
+    /// Changes an agent's trust level, works out whether it is suspended, and resets its counts of confirmations and
+    /// failures in a row. Releasing an agent that was suspended along with its provider also clears that provider.
     pub(crate) fn set_level(
         &mut self,
         id: AgentId,

@@ -1,4 +1,7 @@
 //! What each agent says about a task that has no row yet.
+//!
+//! A *row* is the record of a task's final outcome. A *report* is how one agent says that its attempt has ended, and a
+//! *vote* is a report whose result can become the row.
 
 use crate::jobs::EndedAttempt;
 use alloc::sync::Arc;
@@ -90,6 +93,9 @@ impl ReportedOutcomes {
     }
 
     /// Adds a report, which replaces any earlier one of its agent.
+    ///
+    /// `ran` is the time that the attempt has charged. The new report keeps the longer of the two times, and adds to
+    /// the count of attempts. If the list is full, the oldest report that is not a vote makes room.
     pub(crate) fn add(&mut self, ended: Arc<EndedAttempt>, kind: OutcomeKind, ran: DurationMs) {
         let mut report = ReportedOutcome { ended, kind, ran, attempt_count: u8::from(kind != OutcomeKind::Excused) };
         if let Some(position) = self.0.iter().position(|earlier| earlier.agent() == report.agent()) {
@@ -99,6 +105,7 @@ impl ReportedOutcomes {
         } else if self.0.len() == REPORTS_MAX {
             self.0.remove(self.0.iter().position(|earlier| !earlier.is_vote()).unwrap_or(0));
         }
+        // Only a vote can become the row, so no other report needs its result in the state.
         if !report.is_vote() {
             Arc::make_mut(&mut report.ended).result = None;
         }

@@ -1,4 +1,9 @@
 //! What a pool's next machine could run. The scheduler's own matching decides that, given the agent to expect.
+//!
+//! A *pool* is a provider's source of agents, and its *engine*, such as Slurm, starts its machines. A *sample*
+//! describes a machine that the pool may start, either as one of its agents has offered it or as assumed from its
+//! settings. A *demand* is what a shard requires of its agent, and `stay_min` is how long that agent must go on taking
+//! work.
 
 use super::World;
 use crate::agents::{Pool, PoolState, Sample};
@@ -72,6 +77,7 @@ impl World {
     pub fn unmatched_project<'p>(&self, poll: &'p PoolPolled) -> Option<&'p String> {
         let pools = self.agents.pools();
         let existing = pools.named(poll.provider, &poll.name).map(|id| &pools[id].spec.commands.projects);
+        // Entries that name an owner instead of a project are not checked.
         let mut added = poll
             .spec
             .commands
@@ -111,6 +117,8 @@ fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
 }
 
 /// Returns the best machine for a demand that a pool's settings allow.
+///
+/// Whatever the settings leave open is assumed to be just what the demand asks for, or unlimited.
 fn best_allowed(pool: &Pool, Demand { required, .. }: &Demand, now: Elapsed) -> Sample {
     let spec = &pool.spec;
     let wanted = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));

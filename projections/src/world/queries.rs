@@ -1,4 +1,7 @@
 //! Queries that need several subsystems.
+//!
+//! An *accumulator* is the running aggregate of a stage's results. A shard consists of *cells*, and a checkpoint covers
+//! some of them. A *demand* is what a shard requires of its agent.
 
 use super::World;
 use crate::adapter::{Adapter, Adapters, Consent, Reducer};
@@ -116,6 +119,7 @@ impl World {
 
     /// Returns the CPU time of a job's running tasks so far, which the ledger records only once they end.
     pub fn running_cpu_ms(&self, job: JobId) -> u128 {
+        // This is the current time on the lease clock, which pauses during outages of the hub.
         let now = self.cluster.deadline(self.at);
         let mut cpu_ms = 0;
         for (lease, attempt) in self.scheduler.attempts().of_job(job) {
@@ -128,6 +132,8 @@ impl World {
     /// Estimates how many more leases of a job have to end, including the live ones, and the turnaround of each in ms.
     ///
     /// A batch of calls is one lease, so the turnaround must not be multiplied by a number of tasks.
+    ///
+    /// The turnaround is the time from a lease's assignment to the acceptance of its result.
     pub fn remaining_leases(&self, id: JobId, job: &Job) -> (u64, u64) {
         let batch_size = u64::from(job.batch_size().max(1));
         let count = job.shard_count.saturating_sub(job.accepted_count).div_ceil(batch_size);
@@ -155,8 +161,9 @@ impl World {
         }
     }
 
-    /// Returns what is known about a job's shards before any are planned.
+    /// Returns what a job's shards require of their agents, as far as that is known before any are planned.
     pub fn demand_of(&self, job: &JobSubmitted, adapter: &dyn Adapter) -> Demand {
+        // Only tasks, which run the client's own code, need the consent of an agent's owner.
         let consent = adapter.policy(&job.spec).tasks.map(|tasks| tasks.consent);
         let consent = consent.map(|Consent { network, secrets, volumes, in_place }| ConsentNeeded {
             project: job.project,
@@ -269,6 +276,7 @@ impl World {
         let adapter = adapters.adapter(kind, adapter_version)?;
         let stage = job.stage_of(lease.shard)?;
         let spec = stage.spec(&job.submitted);
+        // A retry of a shard that has a checkpoint is asked only for the remaining cells.
         let payload = match self.remaining_part(lease.job, lease.shard, adapters) {
             Some(rest) if lease.attempt > 1 => adapter.payload(spec, &rest.plan, 0),
             _ => adapter.payload(spec, &stage.plan_body, stage.local(lease.shard)),

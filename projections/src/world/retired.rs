@@ -1,5 +1,7 @@
 //! What each node keeps in a projection on disk rather than in the state: retired jobs, and the rows and blobs of
 //! tasks.
+//!
+//! A finished job *retires* when it leaves the replicated state. A *row* is the record of a task's final outcome.
 
 use super::World;
 use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};
@@ -103,6 +105,7 @@ impl World {
                 self.jobs.record_ending(id, self.head);
                 continue;
             }
+            // The job has retired already, so amend the record that is about to go to disk.
             for change in &mut self.batch.retired_changes {
                 if let RetiredChange::Add(record) = change
                     && record.id == id

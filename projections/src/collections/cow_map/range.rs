@@ -2,6 +2,8 @@
 //!
 //! The state has over a hundred types of maps. With `flat_map`, `zip` and `chain` in place of this struct, each of them
 //! would have its own copy of dozens of functions.
+//!
+//! A map stores its items in a list of *chunks*, none of which is empty.
 
 use super::Chunk;
 

@@ -1,4 +1,9 @@
 //! The incremental digest of a map's contents.
+//!
+//! The map's items are divided into *digest groups*, runs of consecutive items that are hashed together. The keys alone
+//! determine where groups start, so the digest does not depend on how the items are stored in chunks, and a group can
+//! extend over several chunks. Each chunk caches the digests of the groups that start in it (`groups`). A write clears
+//! that cache.
 
 use super::{Bound, Chunk, CowMap};
 use crate::digest::digest_of;
@@ -22,12 +27,14 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
         // Whether the last digest group of the current chunk may include items of a later chunk that has changed. If
         // so, the current chunk's cached digests are stale too.
         let mut reaches_change = false;
+        // Go backwards, because a change can affect a group that starts in an earlier chunk.
         for index in (0..chunks.len()).rev() {
             let has_changed = chunks[index].groups.is_none();
             let has_groups = chunks[index].groups.as_ref().is_some_and(|groups| !groups.is_empty());
             if has_changed || (reaches_change && has_groups) {
                 chunks[index].groups = Some(hash_groups(&chunks[index..], index == 0));
             }
+            // If no group starts in this chunk, an earlier chunk's last group runs through it and beyond.
             reaches_change = has_changed || (reaches_change && !has_groups);
         }
         let mut hasher = blake3::Hasher::new();
@@ -45,6 +52,7 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
 /// It uses plain loops, because chains of iterators would be compiled for each of over a hundred types of maps.
 fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_first: bool) -> Arc<[Digest]> {
     let mut digests = Vec::new();
+    // The items of the group that is being collected. It is empty until the first group starts.
     let mut group = Vec::new();
     let mut is_later_chunk = false;
     'chunks: for chunk in chunks {

@@ -3,6 +3,11 @@
 //! Invariant: an agent is forgotten only once no unfinished job, lease, unsigned result or holdback refers to it, so
 //! the rules may index every agent that they find there. A finished job can outlive its agents, and needs only the
 //! verdicts against them, which are kept.
+//!
+//! An agent is *lost* when its session ends, and is then *absent* until it reconnects. After a long absence it is
+//! *forgotten*, which removes it from the state. A *fleet* agent has enrolled with a reusable token, and an *ephemeral*
+//! one cannot return after a restart. An *anchor* is an agent that the operator trusts. An agent's *holdback* is the
+//! part of its earnings that is still held, and that it can forfeit.
 
 use super::decider::Decider;
 use crate::agents::{Kept, Lost};
@@ -33,6 +38,7 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
         world.verification.trust()[id].lease_limit(),
         world.batch.index,
     );
+    // If a user's pool has started the machine, the agent belongs to that user.
     if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
         world.scheduler.workers_mut().set_owner(id, user, &world.agents[id].capabilities);
     }
@@ -58,10 +64,11 @@ pub fn lost(world: &mut World, e: &AgentLost) {
     disconnect(world, e.agent, grace);
 }
 
-/// Ends an agent's session.
+/// Ends an agent's session. `grace` says how long the agent keeps its leases in case it returns.
 pub fn disconnect(world: &mut World, id: AgentId, grace: Grace) {
     let lost = Lost { index: world.batch.index, since: world.now().lease, is_unannounced: grace == Grace::Full };
     world.agents.disconnect(id, lost);
+    // Count the loss towards detecting that all agents are gone at once, which pauses the lease clock.
     if grace != Grace::None {
         let has_work = has_work(world, id);
         world.agents.losses_mut().add(id, lost, has_work);
@@ -81,19 +88,21 @@ pub fn disconnect_all(world: &mut World, node: NodeId) {
     }
 }
 
-/// Restarts the countdown after which an offline agent is removed from the state.
+/// Restarts the countdown after which an offline agent is forgotten, or cancels it if the agent has to be kept.
 pub fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
-    // weaken the evidence that it takes to prove a result wrong. An agent under review also waits for an operator.
+    // weaken the evidence that it takes to prove a result wrong. An agent whose earnings are under review, because it
+    // has reported far too much time for a task, also waits for an operator.
     if agent.session.is_some() || world.agents.is_anchor(id) || world.ledger.reviews(id).next().is_some() {
         world.agents.absences_mut().set(id, None);
         return;
     }
-    // An agent that is drained or suspect is kept for the longest time, whatever its type.
+    // An agent that is drained or suspect (quarantined or removed) is kept for the longest time, whatever its type.
     let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
     let absence_max = if is_routine && agent.capabilities.is_ephemeral {
         // Being forgotten releases the holdback, so a dishonest agent could otherwise escape a refund by leaving.
+        // Earnings from unlimited projects, which may overdraw their balance, do not extend the wait.
         let is_refundable = world.ledger.holdback().held(id).keys().any(|project| !world.is_unlimited(*project));
         if is_refundable { FLEET_ABSENCE_MAX } else { EPHEMERAL_ABSENCE_MAX }
     } else if is_routine && agent.is_fleet {
@@ -101,6 +110,7 @@ pub fn restart_absence(world: &mut World, id: AgentId) {
     } else {
         ABSENCE_MAX
     };
+    // While an unfinished job may refer to the agent, there is no countdown. `job_finished` restarts it.
     let kept = match world.scheduler.unfinished_job_known_to(id) {
         Some(job) => Kept::ForJob(job),
         None => Kept::Until(world.cluster.deadline(world.at.after(absence_max))),
@@ -127,6 +137,7 @@ pub fn next_expiry(world: &World) -> Option<Timestamp> {
 /// wake the leader for another batch.
 pub fn forget_expired(d: &mut Decider<'_>) {
     for _ in 0..FORGOTTEN_MAX {
+        // An enrolment is a token. The confirmed date ignores a forward jump of the clock until the jump is confirmed.
         match d.world.agents.enrolments().next_to_forget() {
             Some((at, enrolment)) if at <= d.world.confirmed_date() && !d.is_full() => {
                 d.emit(EnrolmentForgotten { enrolment })
@@ -159,6 +170,7 @@ pub fn forget_expired(d: &mut Decider<'_>) {
 /// Removes an agent from every subsystem.
 pub fn forgotten(world: &mut World, id: AgentId) {
     assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
+    // For explanations, record the cause: the end of the agent's last session or, failing that, its enrolment.
     world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
     world.agents.forget(id);
     world.scheduler.forget_agent(id);

@@ -1,4 +1,8 @@
 //! Blobs that a job holds, and the limit on what each of its attempts may upload.
+//!
+//! A blob cannot be deleted while a job *holds* it. An attempt's uploads are recorded under its shard and its
+//! `shard.assigned` event, which is called `assigned` here. An *open* job accepts further tasks, and each such
+//! *addition* can bring more blobs.
 
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -21,6 +25,8 @@ impl World {
 
     /// Returns the `shard.assigned` event of a lease under which an agent may upload. An interrupted task may still
     /// upload its logs after its lease has ended.
+    ///
+    /// Returns `None` if the agent may not upload under this lease.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
         let assigned = if let Some(grant) = self.scheduler.leases().find(agent, lease)
             && self.jobs.unfinished(lease.job).is_some()
@@ -53,6 +59,7 @@ impl World {
         let assigned = self.upload_grant(agent, lease)?;
         let job = &self.jobs[lease.job];
         let stage = job.stage_or_first(lease.shard)?;
+        // The job's adapter sets the limit for one attempt. `local` gives the shard's index within its stage.
         let limit = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version)?.shard_uploads(
             stage.spec(&job.submitted),
             &stage.plan_body,
@@ -90,6 +97,7 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
     let project = world.jobs[job].project();
     let now = world.now();
     let owner = world.tenants.user_of(world.jobs[job].by.key);
+    // `evict_added` takes the oldest of these blobs out of the state, as long as the job has too many.
     while let Some((digest, evicted)) = world.tenants.blobs_mut().evict_added(project, job, owner, now) {
         let blob = TaskBlob {
             digest,
@@ -101,6 +109,7 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
             task: None,
             agent: None,
         };
+        // Each node writes these changes to its own database.
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
 }
@@ -119,7 +128,8 @@ pub fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
-/// Checks a result or document that is stored in the log.
+/// Checks that a result or document which is stored in the log is present, is small enough, and has this `digest` and
+/// this length in `bytes`.
 pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admitted {
     let too_large = || {
         Rejection::invalid(

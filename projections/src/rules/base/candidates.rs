@@ -1,4 +1,7 @@
 //! Which agents could run a shard, and the reasons for which one of them may still not get it.
+//!
+//! A shard's *demand* is what it requires of an agent. An *anchor* is an agent that the operator trusts. An agent is
+//! *absent* while it is disconnected, or while an operator has drained it.
 
 use crate::demand::Demand;
 use crate::world::World;
@@ -50,15 +53,16 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
     })
 }
 
-/// Returns an agent if it is present, or if the job still waits for it. An absent agent is returned with the time at
-/// which the job stops waiting.
+/// Returns whether a job can count on an agent: `Some((id, None))` if the agent is present, `Some((id, Some(until)))`
+/// if it is absent but the job waits for it until that time, and `None` if the job does not wait for it.
 pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, Option<Timestamp>)> {
     let agent = &world.agents[id];
     // A drained agent counts as absent from the time of its drain, even while it is connected.
     let absent_since = match (agent.session, &agent.drain) {
         (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
         (None, _) => {
-            // A job does not wait for an agent that was lost before its submission.
+            // A job does not wait for an agent that was lost before its submission. A job's ID is the index of the
+            // event that submitted it, so the two numbers are comparable.
             let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
             Some(world.cluster.time_of(lost.since))
         }

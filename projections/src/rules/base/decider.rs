@@ -1,6 +1,9 @@
 //! What a decision rule may do: read the state, and emit events.
 //!
 //! The mutable reference to the state is private to this file, so keep rules out of it.
+//!
+//! A *batch* is some facts and the decisions that follow from them. Its size is limited, so rules may leave a *backlog*
+//! of decisions, for which the leader starts another batch at once.
 
 use crate::adapter::Adapters;
 use crate::random::Random;
@@ -92,6 +95,7 @@ impl<'a> Decider<'a> {
 
     /// Returns the batch's decisions, and puts what is left to do on the agenda.
     pub(in crate::rules) fn finish(self) -> Vec<Event> {
+        // Check that the batch has left nothing undecided that cannot wait for the next one.
         self.world.assert_settled();
         let forfeits = self.world.verification.trust().forfeits();
         assert!(self.forfeit_count == forfeits.len(), "an agent must forfeit its holdback in the batch of the verdict");

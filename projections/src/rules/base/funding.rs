@@ -1,4 +1,7 @@
 //! The limits on funding a job that do not depend on how the job is priced.
+//!
+//! A job's *escrow* is the credits that are reserved for it. An *accumulator* is the running aggregate of a stage's
+//! results, and a project has a quota for the memory of its accumulators.
 
 use crate::jobs::Job;
 use crate::ledger::Account;
@@ -22,7 +25,9 @@ pub fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
     match *failure {
         Failure::NoPrice(_) => false,
         _ if world.jobs[id].submitted.allow_wait => true,
+        // `others` is set only if the job would fit into the quota on its own.
         Failure::AccumulatorQuota { others, .. } => others.is_some(),
+        // For the quotas on reserved credits and on credits per day, test this job's own total against the quota.
         Failure::Credits { cost, limit: CreditLimit::Quota { max, .. }, .. } => {
             world.ledger.balance(Account::JobEscrow(id)).unsigned_abs() + cost.0 <= max.0
         }
@@ -40,8 +45,10 @@ pub fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
 pub fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
     let id = job.project();
     let quota = world.tenants[id].accumulator_bytes_max();
+    // `job.accumulator_bytes` covers the job's funded stages, which do not include the current one yet.
     let own_bytes = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
+    // A job that has been funded before is running, so only the other jobs count.
     let counted_bytes = if job.funding.is_some() { others } else { others + own_bytes };
     if own_bytes > quota || counted_bytes > quota {
         // Blame the other jobs only if this one would fit without them.

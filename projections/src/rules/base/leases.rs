@@ -1,4 +1,8 @@
 //! Granting leases, and keeping agents free for a shard that does not fit yet.
+//!
+//! An agent that is kept free in this way is *withheld*: for the rest of the batch, other shards may not reserve its
+//! resources. A shard's *demand* is what it requires of an agent. Its *shape* is its demand without the amounts of
+//! CPUs, memory and disk. An attempt's *allowance* is the time that it may take.
 
 use super::decider::Decider;
 use crate::demand::Demand;
@@ -46,6 +50,8 @@ pub fn grant(d: &mut Decider<'_>, assignment: Assignment) {
 }
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
+///
+/// The terms include the attempt's expected time and its allowance. `shards` must not be empty.
 pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
     // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
     // counts as one.
@@ -69,6 +75,8 @@ pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand:
 /// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
 ///
 /// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
+///
+/// It chooses the agents that are closest to having room, leaving out those that are withheld already.
 pub fn agents_to_withhold(
     d: &Decider<'_>,
     demand: &Demand,

@@ -1,4 +1,12 @@
 //! Why no agent can run a job, and what would change that.
+//!
+//! A job's *demand* is what its shards require of an agent, and is split into an ordered list of *conditions*. A
+//! condition either is a requirement, such as an amount of memory, or concerns *consent*: tasks run a client's own
+//! program, which both the project and the agent's owner have to allow. A `Refusal` names the consent that is missing.
+//! The *closest* agents are those that pass the most conditions before they fail one.
+//!
+//! Tasks that run *in place* use their submitter's own folder and environment. A *pool* is a source of machines that
+//! starts agents on demand.
 
 use crate::demand::{Demand, size};
 use crate::jobs::{Job, Stage};
@@ -40,9 +48,12 @@ impl Obstacle {
         let passed_max = passed_counts.iter().map(|(_, count)| *count).max().unwrap_or(0);
         let closest_agents: Vec<AgentId> =
             passed_counts.iter().filter(|(_, count)| *count == passed_max).map(|(id, _)| *id).collect();
+        // This is the first condition that the closest agents fail.
         let condition = conditions.get(passed_max)?;
         Some(match &condition.test {
+            // The condition is that this refusal does not apply, so the agents lack some consent.
             Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest_agents),
+            // The condition is a requirement, and `part` is a demand that consists of that alone.
             Test::Meets(part) => {
                 let agent_noun =
                     if closest_agents.len() == passed_counts.len() { "agent" } else { "otherwise eligible agent" };
@@ -65,6 +76,7 @@ impl Obstacle {
 fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
     let project = needed.project;
     let name = &needed.project_name;
+    // Builds the detail and the remedies for secrets or volumes. `missing` lists those that one agent lacks.
     let describe_missing = |what: &str,
                             missing: &dyn Fn(&CommandConsent) -> Vec<String>,
                             remedy: fn(String) -> Remedy| {
@@ -78,6 +90,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!("no agent provides all of the job's {what} for project `{name}` (missing: {})", names.join(", "));
         (detail, names.into_iter().map(remedy).collect())
     };
+    // For a job that runs in place, describe a lack of the owner's consent as a lack of access to the folder.
     let refusal = if refusal == Refusal::Owner && needed.in_place.is_some() { Refusal::Folder } else { refusal };
     let (detail, remedies) = match refusal {
         Refusal::Owner => {
@@ -122,6 +135,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
                 &|given| needed.missing_volumes(given).cloned().collect(),
                 Remedy::ProvideVolume,
             );
+            // Also list the named volumes that these agents do offer to the project. Paths are left out.
             let offered = closest.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes);
             let offered = offered
                 .filter(|(entry, volume)| {
@@ -161,6 +175,8 @@ fn without_version(software: &str) -> Option<&str> {
 }
 
 /// Lists what the `closest` agents have instead of the GPU or the software version that `condition` asks for.
+///
+/// Returns `None` if the condition is about something else, or the agents have nothing to list.
 fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Option<String> {
     let Test::Meets(part) = &condition.test else { return None };
     let declared = closest.iter().map(|id| &world.agents[*id].capabilities);
@@ -179,9 +195,11 @@ fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Op
     Some(listed.join(", ") + more)
 }
 
-/// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them.
+/// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them, and `unit` is
+/// the noun for a piece of the job: "task" or "shard".
 fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str, unit: &str) -> String {
     let capacities = closest.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    // The largest amount of each resource that any of these agents has.
     let most = capacities.fold(Resources::NONE, Resources::at_least);
     let need = match &condition.test {
         Test::Meets(part) => part.resources(),
@@ -227,10 +245,12 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
     if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || could_run(world, demand) {
         return Ok(());
     }
+    // An agent has a class, which describes its capabilities, from its first session on.
     let ever_connected = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
     let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, ever_connected) else { return Ok(()) };
     Err(match obstacle_of_pools(world, demand) {
         None => Rejection::Unschedulable { detail, remedies },
+        // Describe both the pools and the agents, unless there are no agents to describe.
         Some(pools_detail) if workers.any_has_connected() || demand.in_place().is_some() => {
             let remedies = [Remedy::AdaptPool].into_iter().chain(remedies).collect();
             Rejection::Unschedulable { detail: format!("{pools_detail}; {detail}"), remedies }

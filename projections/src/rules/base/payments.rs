@@ -6,6 +6,12 @@
 //! Work that a job is not charged for, such as a spot check that its price does not include, is paid from the project's
 //! verification budget. If that falls short, the agent that recomputed a result and the one that was first paid for it
 //! each bear half of the shortfall.
+//!
+//! A job's *escrow* is the credits that are reserved for it. An agent's *holdback* is the part of its earnings that is
+//! still held, and that it can forfeit. The holdback is *frozen*, so that none of it is released, while the agent is
+//! quarantined. An agent's `independent_count` is the number of its results that were confirmed by an anchor (an agent
+//! that the operator trusts) or, in a cluster without anchors, by another provider. A `Rate` is a price per result, as
+//! a fraction.
 
 use super::decider::Decider;
 use crate::ledger::{Account, Refund};
@@ -21,6 +27,8 @@ use forge_event::{
 const EXPIRED_AGENTS_MAX: usize = 1024;
 
 /// Moves the pay for `count` results that an agent has just signed into its holdback.
+///
+/// `accrual` is the `credit.accrued` transfer that paid for those results.
 pub fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: u64) {
     let reputation = &world.verification.trust()[agent];
     // The pay is released once later results of the agent are confirmed. Spot checks that are already under way concern
@@ -41,6 +49,7 @@ pub fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: 
 ///
 /// Hardly any two tasks cost the same, so they share an event at their mean rate.
 pub fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
+    // Each group has its results, the agents that were first paid for the same work, and the total charge for tasks.
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
     for unpaid in d.world.ledger.unpaid().filter(|unpaid| only_job.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
@@ -56,6 +65,7 @@ pub fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
         d.working_on(job);
         let count = results.iter().map(|paid| paid.shards.count()).sum();
         let escrow = || u64::try_from(d.world.ledger.balance(Account::JobEscrow(job))).unwrap_or(u64::MAX);
+        // Tasks are paid at their mean charge, and together get no more than is left in the escrow.
         let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered_total.min(escrow()), den: count });
         // The hub pays for this work itself, but only as much as its verification budget allows.
         if !purpose.is_charged() {
@@ -80,6 +90,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
     for results in partners.chunk_by(|a, b| a == b) {
         let agent = results[0];
         let due = Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count));
+        // `held` returns a new map, so removing an entry from it changes no state.
         let amount = d.world.ledger.holdback().held(agent).remove(&project).unwrap_or_default().min(due);
         if amount.0 > 0 {
             d.emit(CreditShared { job, agent, provider: d.world.agents[agent].provider, amount });
@@ -89,6 +100,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
 
 /// Returns what is left of a job's escrow to its project.
 pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
+    // A job that was never funded has no escrow.
     let Some(funding) = d.world.jobs[job].funding else { return };
     // Results accepted in this batch are paid from the escrow first.
     pay(d, Some(job));
@@ -113,6 +125,7 @@ pub fn forfeit_holdback(d: &mut Decider<'_>) {
 /// Makes held earnings payable once later results have been confirmed, or once they have gone unchallenged for long
 /// enough.
 pub fn release_holdback(d: &mut Decider<'_>) {
+    // Posting credits moves them out of the holdback, and makes them payable to the agent's provider.
     let release = |d: &mut Decider<'_>, agent, reason| {
         let reputation = &d.world.verification.trust()[agent];
         let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.elapsed());
@@ -122,6 +135,7 @@ pub fn release_holdback(d: &mut Decider<'_>) {
             d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
     };
+    // These agents have had a result confirmed independently in this batch.
     for agent in d.world.verification.trust().confirmed().clone() {
         release(d, agent, PostReason::Verified);
     }
@@ -135,10 +149,14 @@ pub fn release_holdback(d: &mut Decider<'_>) {
 }
 
 /// Makes the refunds that operators have requested in this batch, except to deleted projects.
+///
+/// A refund returns an agent's held earnings to the projects that paid them.
 pub fn refund(d: &mut Decider<'_>) {
     let requests = d.world.ledger.refunds().to_vec();
     for Refund { agent, only, .. } in requests {
         for (project, held) in d.world.ledger.holdback().held(agent) {
+            // A full refund also returns the hub's share of the charges. A request can instead name `only` one project
+            // and an amount, and then the hub adds nothing.
             let (amount, hub_share) = match only {
                 None => (held, d.world.ledger.refundable_share(project, held)),
                 Some((refunded, amount)) if refunded == project => (amount.min(held), Credits(0)),

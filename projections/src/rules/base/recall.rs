@@ -1,6 +1,9 @@
 //! Running shards again whose results have been recalled, because the agent that delivered them is discredited.
 //!
 //! Each execution model decides which shards those are. This module queues them, a bounded number at a time.
+//!
+//! A *run* is a range of consecutive shards. Recalled shards go back among their job's *untouched* shards, which are
+//! those that wait for a first attempt.
 
 use super::decider::Decider;
 use super::jobs::{add_evidence, fail};
@@ -41,6 +44,8 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
                 d.world.verification.recalls().of_job(job).filter(|recall| recall.unqueued().next().is_some())
         {
             let shards = Runs(recall.unqueued().take(REQUEUED_RUNS_MAX).collect());
+            // This is the job's highest attempt number at the last recall. Reruns are numbered after it, so repeated
+            // recalls can use up the attempt numbers.
             let attempt = recall.attempt;
             d.emit(ShardRequeued { job, shards, reason: RequeueReason::Recalled, attempt });
             if attempt >= LAST_ATTEMPT {

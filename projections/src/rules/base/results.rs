@@ -1,6 +1,10 @@
 //! The two steps in accepting results that are the same for every job.
 //!
 //! Each execution model bills for the results between the two, because it needs their leases for that.
+//!
+//! An agent's *chain* is the hash chain of all results that it has delivered, in which each result has a *position*.
+//! The agent signs the chain to cover all results up to a position. An *anchor* is an agent that the operator trusts.
+//! Results of the class `Recomputed` are answers to spot checks.
 
 use super::blobs;
 use super::jobs::{add_evidence, advance};
@@ -13,6 +17,7 @@ use forge_event::{Class, LeaseId, ResultAccepted, TrustLevel, Verify};
 /// Records in their agent's chain that results have been accepted, and returns their leases, which are still live.
 pub fn mark_accepted<'e>(world: &mut World, e: &'e ResultAccepted, outcome: Outcome) -> LeaseEnd<'e> {
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+    // `received` is the event that delivered the results. It is recorded as the cause of this one, for explanations.
     let received = world.aggregation.chains_mut().decide(e.agent, first, e.shards.count(), outcome);
     world.batch.because(received);
     LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received }
@@ -30,9 +35,11 @@ pub fn end_accepted_leases(world: &mut World, e: &ResultAccepted, end: LeaseEnd<
     let turnaround_ms = world.scheduler.accept(e, end.freed_by, job, acceptance);
 
     if e.class == Class::Recomputed {
+        // The job only has fewer leases now.
         world.jobs.advance(e.job, Progress::Released, e.shards.count());
     } else {
         advance(world, e.job, Progress::Accepted { turnaround_ms }, e.shards.count());
+        // Hash this event into the job's evidence digest, which its `job.succeeded` event reports.
         add_evidence(world, e.job);
     }
 }

@@ -3,6 +3,9 @@
 //! [`RequeueReason::ending`](forge_event::RequeueReason::ending) says which limit an attempt counts against. Reaching a
 //! limit is often not enough to give up, because the fault may be the agent's and not the shard's. The hub then also
 //! requires that the shard has been [tried widely](is_widely_tried).
+//!
+//! Failures are *corroborated* unless they all come from one provider although another provider could run the shard. A
+//! shard's *candidates* are the connected agents that could be given it.
 
 use super::candidates::{candidates, uncorroborated};
 use super::history::failed_by;
@@ -57,8 +60,11 @@ pub fn may_fit_elsewhere(world: &World, e: &ShardRequeued, agent: AgentId, repor
 }
 
 /// Returns whether a shard that `e` has requeued has used up the limit that its last attempt counts against.
+///
+/// `failure` describes how that attempt ended.
 pub fn has_reached_limit(world: &World, e: &ShardRequeued, shard: ShardIndex, failure: FailureKind) -> bool {
     match e.reason.ending().limit {
+        // In a shortage, the agent has run short of a resource, such as disk space.
         limit @ AttemptLimit::Shortages => {
             world.scheduler.history(e.job, shard).has_reached(limit) && is_widely_tried(world, e.job, shard)
         }
@@ -96,6 +102,7 @@ fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
 fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let failed = failed_by(world, job, shard);
     let demand = world.jobs[job].demand(shard);
+    // For a task, an agent that has reported an outcome also counts as having been tried.
     let has_failed = |id| failed.contains(&id) || world.scheduler.history(job, shard).reports.of(id).is_some();
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX

@@ -2,6 +2,10 @@
 //!
 //! A job pays for what its price includes. Other spot checks and reruns are paid from the project's verification
 //! budget.
+//!
+//! A *rerun* computes a shard that the job has paid for once already, because its result was *recalled* (taken out of
+//! the job) or its stage was discarded. What the job paid for discarded stages is *prepaid* towards the stages that
+//! replace them. Results of the class `Recomputed` are answers to spot checks. A `Rate` is a price per shard.
 
 use crate::ledger::{Account, UnpaidResults};
 use crate::rules::base::decider::Decider;
@@ -32,6 +36,7 @@ pub fn bill(world: &mut World, e: &ResultAccepted) {
         };
         if e.class != Class::Recomputed {
             let (charged, reruns) = split_off_reruns(world, job, rate, shards);
+            // For each rerun, take the agent of one dropped result.
             let partners = world.verification.recalls_mut().take_replaced(job, reruns.count());
             add_unpaid(world, Purpose::Result, charged, Vec::new());
             add_unpaid(world, Purpose::Rerun, reruns, partners);
@@ -48,8 +53,11 @@ pub fn bill(world: &mut World, e: &ResultAccepted) {
     }
 }
 
-/// Returns whether a job's price includes these answers to spot checks. Extra answers that a wrong result made
-/// necessary are never included.
+/// Returns whether a job's price includes these answers to spot checks.
+///
+/// If the client has ordered spot checks, any answer qualifies. Otherwise only the first answer to a required check of
+/// a decisive result does, which is a result that always needs confirmation. Further answers and checks of recalled
+/// shards, which a wrong result made necessary, then do not.
 fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
     let job = &world.jobs[id];
     let recall = world.verification.recalls().of_job(id);
@@ -64,11 +72,14 @@ fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
 
 /// Splits shards into those that a job has yet to pay for, and those that it has paid for once already: recalled
 /// shards, and the prepaid part of a stage that replaces a discarded one.
+///
+/// Returns `(charged, reruns)`.
 fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Runs, Runs) {
     let recall = world.verification.recalls().of_job(job);
     // A prepaid stage is charged only for as many shards as its escrow still covers.
     let mut chargeable_count = None;
     if world.ledger.prepaid(job).is_some() {
+        // Results that were billed earlier in this batch have yet to be paid from the escrow.
         let billed = world.ledger.unpaid().filter(|unpaid| (unpaid.job, unpaid.purpose) == (job, Purpose::Result));
         let billed: u128 = billed.map(|unpaid| unpaid.rate.of(unpaid.results.shards.count().into())).sum();
         chargeable_count = (world.ledger.escrow_for_results(job).0 - billed).checked_div(rate.of(1));
@@ -90,6 +101,7 @@ pub fn refund_discarded_stages(d: &mut Decider<'_>, job: JobId) {
     if amount.0 > 0 {
         d.emit(CreditRefunded { job, project: d.world.jobs[job].project(), amount });
     }
+    // Return what is left of the escrow too. The stages that replace the discarded ones reserve their own credits.
     if d.world.ledger.balance(Account::JobEscrow(job)) > 0 {
         release_escrow(d, job);
     }

@@ -2,6 +2,9 @@
 //!
 //! Two builds of an encoder give different bytes for the same input, so their results could neither be compared nor be
 //! joined. A job of such a kind adopts the builds of the first agent that gets one of its shards.
+//!
+//! An *anchor* is an agent that the operator trusts to settle disputes between results. A *critical* job needs every
+//! result confirmed. A shard's *demand* is what it requires of an agent.
 
 use super::independence::available;
 use crate::demand::Demand;
@@ -31,6 +34,7 @@ pub fn objections(
     wake_at: impl Fn(Timestamp),
 ) -> impl Fn(AgentId) -> Option<Objection> {
     let job = &world.jobs[id];
+    // This visits every agent, so compute it only if it is needed, and only once.
     let acceptable = LazyCell::new(move || acceptable_builds(world, id, demand, wake_at));
     move |agent| {
         let has_builds = if job.is_unpinned() {
@@ -78,6 +82,8 @@ fn acceptable_builds<'w>(
         }
     }
     let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
+        // Without an anchor, it takes three providers to prove a result wrong. With one, a single provider will do,
+        // except in a critical job, where even the anchor's results need confirmation.
         let providers_needed = if !has_anchor {
             3
         } else if job.is_critical() {

@@ -2,6 +2,11 @@
 //!
 //! A shard consists of cells, such as the samples of a simulation, and its agent may report the result of the cells
 //! that it has done so far. If the attempt is lost, that result is folded and the next attempt starts after it.
+//!
+//! To *fold* a result is to merge it into its stage's accumulator. A shard's `cells_done` counts the cells that have
+//! been folded from earlier attempts. A checkpoint's `cells` counts from there, which is where its own attempt started,
+//! and not from the shard's first cell. An *anchor* is an agent that the operator trusts. A *critical* job needs every
+//! result confirmed.
 
 use super::independence::needs_confirmation;
 use super::results::fold;
@@ -29,15 +34,18 @@ pub fn admit(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters) -> 
     // Part of a shard is never recomputed, so only an anchor's checkpoint is trusted, unless the job is unverified.
     let is_trusted = world.agents[e.agent].anchor || world.jobs[e.job].submitted.verify == Some(Verify::None);
     ensure(is_trusted && !world.jobs[e.job].is_critical(), || reject("it could not be verified"))?;
+    // `remaining` is the range of cells that this attempt has to compute.
     let (_, remaining) =
         world.remaining_cells(e.job, e.shard, adapters).ok_or_else(|| reject("the shard cannot be resumed"))?;
     let partial = world.aggregation.partial_shards();
     let cells_left = remaining.end - remaining.start;
     let previous_cells = partial.checkpoint(e.job, e.shard).map_or(0, |checkpoint| checkpoint.cells);
+    // Each checkpoint has to advance by a fixed fraction of the attempt's cells, which limits their number.
     let cells_min = previous_cells.saturating_add(cells_left.div_ceil(CHECKPOINT_STEPS_MAX));
     ensure((cells_min..cells_left).contains(&e.cells), || {
         reject("it is too close to the previous one, or not before the end of the shard")
     })?;
+    // Each bit stands for a structural check that the checkpoint has failed on arrival.
     ensure(e.checks.bits == 0, || reject("it failed validation"))?;
     ensure(partial.checkpoint_bytes(e.job) + e.inline.len() as u64 <= CHECKPOINT_BYTES_MAX, || {
         reject("the job's checkpoints would exceed 16 MiB")
@@ -51,6 +59,8 @@ pub fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let partial = world.aggregation.partial_shards().get(e.job, shard)?;
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
+        // Resume only if the attempt was interrupted rather than wrong. An orphaned shard has had its first cells
+        // recalled, so it has to start over.
         if !e.reason.leaves_checkpoints() || recall.is_some_and(|recall| recall.is_orphaned(shard)) {
             return None;
         }
@@ -84,7 +94,7 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     if !e.reason.leaves_checkpoints() {
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
     }
-    // A shard whose first cells were recalled starts over.
+    // An orphan is a shard whose folded first cells were recalled while this attempt was running. It starts over.
     for shard in e.shards.iter() {
         if world.verification.recalls_mut().take_orphan(e.job, shard) {
             world.aggregation.partial_shards_mut().remove(e.job, shard);

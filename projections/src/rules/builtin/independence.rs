@@ -2,6 +2,10 @@
 //!
 //! An agent must not be able to leave a job without independent agents, so nothing here depends on what that agent
 //! claims to have, or on the moment that it picks for its delivery.
+//!
+//! An *anchor* is an agent that the operator trusts. A *critical* job needs every result confirmed. A *decisive* result
+//! determines later stages or is its stage's only one, so it has to come from an anchor or be confirmed. A shard's
+//! *demand* is what it requires of an agent.
 
 use crate::demand::Demand;
 use crate::rules::base::candidates::availability;
@@ -62,8 +66,12 @@ pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent
 
 /// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
 ///
-/// The provider of the agent that asks for more is not counted until another has failed the shard too. Otherwise it
-/// could leave too few others to overrule it.
+/// `reporter` is the agent on which the shard has run out of the resource, and `resource` picks that resource from an
+/// agent's capacity. The result is the largest capacity that two providers have or, unless the job is critical, that
+/// one anchor has.
+///
+/// The reporter's provider is not counted until an independent agent has failed the shard too, unless the reporter is
+/// an anchor. Otherwise it could leave too few others to overrule it.
 pub fn confirmable_capacity(
     world: &World,
     (id, shard): (JobId, ShardIndex),

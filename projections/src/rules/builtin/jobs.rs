@@ -41,6 +41,7 @@ pub fn finished(world: &mut World, id: JobId) {
 
 /// Records a blob that the hub or an agent has stored for a job. Only a file that the hub has named is an output.
 pub fn blob_recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
+    // Only an agent's blob has an uploader, so this branch is for the hub's.
     let Some((agent, lease)) = e.uploader else {
         let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
         return blobs::record_from_hub(world, job, e, role);

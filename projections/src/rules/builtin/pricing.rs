@@ -1,4 +1,7 @@
 //! The quoted price of a stage, which is reserved in full before any of the stage's shards starts.
+//!
+//! A job has *prepaid* what it was charged for stages that were later discarded. A stage's *cost* is its price less
+//! that amount, and is what has to be reserved. An *accumulator* is the running aggregate of a stage's results.
 
 use crate::adapter::Adapters;
 use crate::jobs::Job;
@@ -31,6 +34,7 @@ pub fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let (Some(price), Some(cost)) = (stage_price(world, id), stage_cost(world, id)) else {
         return Err(Failure::NoPrice(job.submitted.kind.clone()));
     };
+    // `expense` says in the error what the credits were for.
     let failure = |multi_stage_expense, cost, limit| {
         let expense = if job.is_single_stage() { Expense::Job } else { multi_stage_expense };
         Failure::Credits { project: job.project(), expense, cost, limit }
@@ -57,6 +61,7 @@ fn exceeded_limit(world: &World, id: ProjectId, cost: Credits) -> Option<CreditL
     if cost > available {
         return Some(CreditLimit::Balance { available, reserved });
     }
+    // `Daily` means that the cost exceeds a whole day's limit, and `Today` that it exceeds what is left of today's.
     if let Some(limit) = project.quota.credits_per_day
         && cost > limit
     {
@@ -94,6 +99,7 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
 
     let job = &world.jobs[e.job];
     let (number, stage) = job.current_stage();
+    // What is left of the project's quota determines into how many accumulators the stage's results are partitioned.
     let free_bytes =
         world.tenants[project].accumulator_bytes_max().saturating_sub(world.jobs.load(project).accumulator_bytes);
     world.aggregation.accumulators_mut().add_stage(project, (e.job, number), job.bind(number, adapters), free_bytes);
@@ -101,5 +107,6 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     if is_admitted {
         world.scheduler.queue_shards(e.job, job, &[stage.shards], stage.planned);
     }
+    // For explanations, record the event that planned the stage as the cause of this one.
     world.batch.because(stage.planned);
 }

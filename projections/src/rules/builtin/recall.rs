@@ -21,6 +21,8 @@
 //!
 //! A shard that was resumed from a checkpoint may have lost only its first cells. If an attempt at its remaining cells
 //! is under way, the shard is called an *orphan*, and starts from its first cell once that attempt has ended.
+//!
+//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::billing::refund_discarded_stages;
 use super::spot_checks;
@@ -45,6 +47,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         return;
     }
     let stages: Vec<u16> = world.jobs[id].valid_stages().map(|(number, _)| number).collect();
+    // The checkpoints of the agent's running attempts cannot be trusted either.
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
         world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
     }
@@ -57,8 +60,12 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         let is_first_doubt = position + 1 < stages.len()
             && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
         let earlier_results = if is_first_doubt { world.aggregation.accumulators().of_stage(id, stage) } else { None };
+        // A removed or suspended agent gets no more leases, so its partition can go to a newcomer.
         let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
+        // A bound stage is the stage together with its adapter's code for accumulators.
         let bound_stage = world.jobs[id].bind(stage, adapters);
+        // `dropped` has the shards of the dropped partitions, and `authors` how many of them each agent had computed.
+        // Those agents help to pay for the reruns if the verification budget falls short.
         let (dropped, authors) =
             world.aggregation.accumulators_mut().recall((id, stage), bound_stage, agent, is_leaving);
         world.verification.recalls_mut().add_replaced(id, authors);
@@ -118,6 +125,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
     {
         dropped.remove(one(shard));
+        // A shard that is waiting for its next attempt only has to forget its progress.
         if work.wait(shard).is_some() {
             world.aggregation.partial_shards_mut().remove(id, shard);
         } else {
@@ -133,8 +141,8 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     }
 }
 
-/// Of some shards whose results have just been signed, restarts those whose first cells were recalled. Returns the
-/// rest.
+/// Recalls the orphans among `shards`, whose results have just been signed, so that they run again from their first
+/// cell. Returns the other shards, whose results can be folded.
 pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>) -> Vec<ShardIndex> {
     let orphans: Vec<ShardIndex> =
         shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
@@ -170,6 +178,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
         d.working_on(id);
+        // A job is `Verifying` once all of its shards, including the reruns, have been folded.
         if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(&d.world, id) || d.is_full()
         {
             continue;
@@ -182,6 +191,7 @@ pub fn compare_stages(d: &mut Decider<'_>) {
                 digest_of_results(world.jobs[id].bind(stage, d.adapters), &results) != earlier_digest
             })
         };
+        // Only the first stage that has changed matters, because all stages after it are discarded.
         let changed = world.verification.recalls().doubted_stages(id).find(has_changed).map(|(stage, _)| stage);
         d.emit(StagesCompared { job: id, changed });
         if changed.is_some() {
@@ -202,11 +212,14 @@ pub fn stages_compared(world: &mut World, e: &StagesCompared) {
             .map(|(number, stage)| (number, stage.shards))
             .collect();
         for (number, shards) in later_stages {
+            // Remember whose results are dropped. Those agents help to pay for the replacements if the verification
+            // budget falls short.
             let authors = world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
             world.verification.recalls_mut().add_replaced(e.job, authors);
             spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
         }
-        // The stages that replace the discarded ones have to fit within the job's credit limit.
+        // The stages that replace the discarded ones have to fit within the job's credit limit, so reset the job's
+        // reserved total to `funded`, the price of the stages that remain.
         let funded = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
         world.jobs.discard_stages_after(e.job, changed_stage, funded);
     }

@@ -1,4 +1,9 @@
 //! The results of a built-in kind: accepted, signed by their agent, and only then folded into an accumulator.
+//!
+//! To *fold* a result is to merge it into the running aggregate of its stage. Until it is signed, a result waits in its
+//! agent's *chain*, at a numbered *position*. A *spot check* has a result computed again by another agent, whose result
+//! is the check's *answer*. To *recall* a result is to take it out of its job, so that its shard runs again. An
+//! *anchor* is an agent that the operator trusts.
 
 use super::{billing, independence, recall, sampling, spot_checks};
 use crate::adapter::Adapters;
@@ -28,6 +33,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted) {
         }
     } else {
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
+        // This resets the agent's count of consecutive failures.
         world.verification.trust_mut().record_success(e.agent);
     }
 }
@@ -49,10 +55,12 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
     });
     let (agent, positions) = overdue.expect("only accepted, unsigned results are voided");
     for position in positions {
+        // For explanations, record the event that delivered the result as a cause of this one.
         let received = world.aggregation.chains_mut().void_requeued(agent, position, world.batch.index);
         world.batch.because(received);
     }
     advance(world, e.job, Progress::Voided, e.shards.count());
+    // Hash this event into the job's evidence digest, which its `job.succeeded` event reports.
     add_evidence(world, e.job);
     agent
 }
@@ -71,6 +79,8 @@ pub fn signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], ada
             _ => {}
         }
     }
+    // A probe is a shard that another agent has failed, and that decides whether that agent is at fault. An anchor's
+    // result shows that the shard can be computed, so the failure is blamed on that agent.
     if world.agents[agent].anchor {
         for (result, _) in &work {
             world.verification.trust_mut().resolve_probe(result.lease.job, result.lease.shard, world.batch.index);
@@ -109,6 +119,8 @@ fn fold_signed(world: &mut World, agent: AgentId, work: &[(SignedResult, &[u8])]
         let (first, bytes) = group[0];
         let job = first.lease.job;
         world.working_on(job);
+        // An orphan is a resumed shard whose first cells have been recalled. It runs again instead of being folded, and
+        // `shards` has all the others.
         let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
         fold(world, job, agent, &shards, bytes, adapters);
         for (result, _) in group {

@@ -1,4 +1,7 @@
 //! Retrying the shards of a built-in kind. The result needs every shard, so giving up on one fails the job.
+//!
+//! A shard is *resumed* if its next attempt starts from a checkpoint. `reported` is the agent's own account of a
+//! failure, if it has sent one. An error is *permanent* if it would recur however often the attempt was repeated.
 
 use super::{checkpoints, independence, suspect_inputs};
 use crate::demand::Demand;
@@ -25,6 +28,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         d.emit(decision);
     }
 
+    // A shard that did not fit on the agent's disk is retried whatever the limits say, if a larger agent could run it.
     if may_fit_elsewhere(&d.world, &e, agent, reported.as_ref()) {
         return;
     }
@@ -42,6 +46,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>, kind: FailureKind) {
     let ShardRequeued { job, shards, reason, attempt } = e;
     let shard = shards.0[0].first;
+    // The limit that the last attempt counts against. `Attempts` is the one for ordinary failures.
     let limit = reason.ending().limit;
     let attempts = d.world.scheduler.history(job, shard).count(limit);
     let failure = match reported {
@@ -51,17 +56,21 @@ fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>,
         last => Failure::Attempts { shard, attempts, reason, last },
     };
     let stage = d.world.jobs[job].stage_number_of(shard);
+    // Only ordinary failures are put down to a wrong plan, and only while there are attempt numbers left.
     if limit != AttemptLimit::Attempts || attempt >= LAST_ATTEMPT {
         fail(d, job, failure);
     } else if d.world.verification.recalls().doubted_before(job, stage).is_some() {
-        // An earlier stage is in doubt, so these shards may come from a wrong plan. Skip them for now.
+        // Results from which this stage was planned have been recalled, so these shards may come from a wrong plan.
+        // Skip them for now.
         d.emit(ShardSkipped { job, shards });
     } else {
+        // If the plan rests on unconfirmed results, those are checked before the job fails.
         suspect_inputs::fail_unless_misled(d, job, failure);
     }
 }
 
-/// Doubles the resource that a shard has run out of, and returns whether it could get more.
+/// Doubles the memory or disk space that the next attempts at some shards reserve, if they have run out of it. Returns
+/// whether any of the shards gets more.
 pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     let exhausted_resource: fn(&mut Resources) -> &mut u64 = match e.code {
         FailureCode::OutOfMemory => |resources| &mut resources.memory_bytes,
@@ -72,6 +81,7 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     for shard in e.shards.iter() {
         let Some(work) = world.scheduler.work(e.job) else { break };
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
+        // Reserve no more than leaves enough agents to confirm the shard's result.
         let bytes_max = independence::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| {
             *exhausted_resource(&mut capacity)
         });
@@ -79,6 +89,7 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
         // The failure may come from a spot check whose result has since been recalled. Such a shard has no history to
         // amend.
         let is_recalled = *work.state(shard) == ShardState::Untouched;
+        // A reservation of zero cannot be doubled, and one at the maximum cannot grow.
         if (1..bytes_max).contains(bytes) && !is_recalled {
             *bytes = bytes.saturating_mul(2).min(bytes_max);
             amend_history(world, e.job, shard, |history| history.raised = Some(resources));
@@ -95,10 +106,13 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
 pub fn stalling_agents(world: &World, (id, shard): (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
     let workers = world.scheduler.workers();
     let setbacks = &world.scheduler.history(id, shard).setbacks;
+    // The stallers are the agents that failed the shard, if it has ever run out of time, and those that disconnected
+    // with it more than once. They count only if the shard would reserve resources on them.
     let is_staller = move |agent| {
         setbacks.stallers().any(|staller| staller == agent) && workers[agent].reservation_for(demand) != Resources::NONE
     };
     let has_alternative = setbacks.stallers().any(is_staller) && {
+        // A shard that is suspected of crashing agents may go only to one whose crash would count as evidence.
         let may_test_crash = crash_testers(world, id, shard);
         candidates(world, id, shard).any(|agent| !is_staller(agent) && may_test_crash(agent))
     };

@@ -1,4 +1,9 @@
 //! Choosing which signed results are checked.
+//!
+//! A chosen result gets a *spot check*, in which another agent computes its shard again. The check is *required* if the
+//! result needs confirmation by an agent that the operator trusts, or by another provider. Here each result comes with
+//! its bytes. A *partition* is one of the accumulators into which a stage's results are merged, and holds the results
+//! of only some agents.
 
 use super::independence::needs_confirmation;
 use crate::adapter::{Adapters, Estimate, Reliance};
@@ -17,6 +22,7 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
     let by_job = Vec::from_iter(by_job.map(|results| (results[0].0.lease.job, results)));
 
+    // These numbers derive from the leader's salt, which no agent knows when it signs.
     let mut random = world.batch.random();
     for &(id, results) in &by_job {
         world.working_on(id);
@@ -56,6 +62,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
         }
     }
     let verification = &mut world.verification;
+    // The share of this agent's results that are checked.
     let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
     let mut needs_check = verification.trust()[agent].trust_level == TrustLevel::Probation
@@ -76,6 +83,9 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
 }
 
 /// Returns the first result whose estimate is far from that of another partition, or that repeats the previous one.
+///
+/// `results` are one agent's in one job, and must not be empty. An estimate is a mean with its standard error. Returns
+/// `None` too if no other partition has an estimate to compare with.
 fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: &dyn Adapters) -> Option<SignedResult> {
     let (SignedResult { agent, lease: LeaseId { job: id, .. }, .. }, _) = results[0];
     let job = &world.jobs[id];
@@ -105,6 +115,7 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
         let is_repeat = previous == Some(result.digest);
         previous = Some(result.digest);
         let shard = result.lease.shard;
+        // Only a result for a whole shard of the current stage can be compared.
         let is_comparable =
             shard >= stage.shards.first && world.aggregation.partial_shards().cells_done(id, shard) == 0;
         if is_comparable && (is_repeat || is_far(shard, bytes)) {

@@ -1,4 +1,17 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
+//!
+//! A *spot check* has a signed result computed again by another agent, the *verifier*, whose result is an *answer*. A
+//! result is first *chosen*, and a decision in the same batch opens its check. An answer that matches is a
+//! *confirmation*, and one that differs opens a *dispute*. A *required* check is one that the job waits for, and in
+//! which only an anchor or another provider can confirm the result. A *critical* job needs every result confirmed.
+//!
+//! An *anchor* is an agent that the operator trusts. A verifier is *independent* of an agent if it is an anchor or
+//! belongs to another provider, and *credible* unless it has been removed or suspended. A *probe* is a shard that an
+//! agent has failed, and whose success elsewhere shows that agent to be at fault. An agent's *holdback* is the part of
+//! its earnings that is still held, and that it can forfeit.
+//!
+//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations. `note_evidence(x)`
+//! makes `x` the cause of the changes to trust levels that follow in the batch.
 
 use super::independence::{is_credible, is_independent_of};
 use crate::rules::base::decider::Decider;
@@ -28,6 +41,7 @@ pub fn open_chosen(d: &mut Decider<'_>) {
         let mut shards = Runs::one(shard);
         let mut last = shard;
         for Candidate { result: next, .. } in d.world.verification.spot_checks().chosen().iter().skip(1) {
+            // The event lists its shards in ascending order, so a lower shard has to start another event.
             if (next.agent, next.lease.job, next.lease.attempt) != (agent, job, attempt) || next.lease.shard <= last {
                 break;
             }
@@ -46,6 +60,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     // A check that can wait is put off until the next multiple of the interval, so that several become ready together.
     let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
     let mut random = world.batch.random();
+    // The share of checks that go to an anchor if one is available.
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {
         let Candidate { result, last_attempt, is_required } = world.verification.spot_checks_mut().pop_chosen();
@@ -92,6 +107,7 @@ pub fn reopen_unanswered(world: &mut World, end: LeaseEnd<'_>, reason: RequeueRe
         return;
     }
     let now = world.now();
+    // If the lease ended before its agent had a fair chance to answer, the check does not count as unanswered.
     let had_no_chance = matches!(reason, HandedBack | HeldBack | Unfunded | Disallowed);
     for lease in end.leases() {
         world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
@@ -108,6 +124,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     world.verification.trust_mut().note_evidence(now.index);
     let check = world.verification.spot_checks().get(job, shard);
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
+    // An answer is ignored if its check has been closed, or has gone on to a later attempt.
     let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
     if was_awaited && opens_dispute {
         world.jobs.count_wrong_results(job, 1);
@@ -116,6 +133,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
 
 /// Closes the spot checks of confirmed results.
 pub fn verified(world: &mut World, e: &ShardVerified) {
+    // The evidence is the events that delivered the matching answers.
     for received in &e.evidence {
         world.batch.because(*received);
     }
@@ -123,13 +141,14 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         let agent = check.result.agent;
-        // A verifier is an agent whose answer matched.
+        // The result stops counting as unchecked only if a credible, independent agent's answer has matched it.
         let mut verifiers = check.confirmations().map(|verifier| verifier.agent);
         if verifiers.any(|verifier| is_credible(world, verifier) && is_independent_of(world, verifier, agent)) {
             let stage = stage_of(world, &check.result);
             world.aggregation.accumulators_mut().confirm(stage, agent);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
+        // If the result rests on a single verifier, remember that, in case the verifier is discredited later.
         world.verification.spot_checks_mut().record_verifier(&check);
         add_to_reputation(world, &check);
     }
@@ -145,6 +164,7 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
         world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
     }
     world.verification.record_outcome(&check.result, CheckOutcome::Confirmed);
+    // A confirmation also doubles the lease limit of an agent on probation, which the scheduler has to be told.
     world.verification.trust_mut().record_confirmation(agent, is_independent);
     sync_lease_limit(world, agent);
 }
@@ -168,6 +188,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     world.verification.trust_mut().note_evidence(world.batch.index);
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
+        // `origin` is the event that last made the check ready for an agent.
         world.batch.because(check.origin);
         // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
         // of counting this one as missed.
@@ -199,7 +220,9 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
     if !job.is_complete() {
         return;
     }
+    // No more results will come, so let each agent's sampler decide whether its last candidate is checked.
     world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
+    // A doubted stage is an earlier one that was partly run again, and has yet to be compared with its old results.
     if is_awaiting_checks(world, id) || world.verification.recalls().doubted_stages(id).next().is_some() {
         world.jobs.await_verification(id);
     } else {
@@ -211,15 +234,18 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
 pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
     for (job, results) in world.verification.spot_checks_mut().take_confirmed_by(verifier) {
         world.working_on(job);
+        // It is too late for a job that already has its result document.
         if world.jobs[job].result.is_some() {
             continue;
         }
+        // Only an independent confirmation has made a result count as checked, so only that has to be undone.
         for Candidate { result, .. } in &results {
             if is_independent_of(world, verifier, result.agent) {
                 let stage = stage_of(world, result);
                 world.aggregation.accumulators_mut().withdraw_confirmation(stage, result.agent);
             }
         }
+        // The results that do not fit into this batch are not checked again, and count as missed checks.
         let room = RECHECKS_MAX.saturating_sub(world.verification.spot_checks().chosen().len());
         for candidate in results.iter().take(room) {
             world.verification.spot_checks_mut().choose(*candidate);

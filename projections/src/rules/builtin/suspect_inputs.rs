@@ -3,6 +3,11 @@
 //! A wrong result that no spot check has sampled can make a later plan, shard or final check fail. So before the job
 //! fails, the unconfirmed results that the failed work has read are checked. A wrong one is then recalled as usual, at
 //! no charge to the client. If all of them hold, the work fails again, and so does the job.
+//!
+//! An *effect* is work that the hub does for a job: planning a stage, reducing the job to its result document, or
+//! checking its files. A result is *unconfirmed* unless an anchor (an agent that the operator trusts) or another
+//! provider has confirmed it, and *confirmable* if such an agent is available. A check is *required* if only such an
+//! agent can confirm the result.
 
 use super::independence::has_independent_agent;
 use super::spot_checks;
@@ -37,6 +42,7 @@ fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
         Failure::Effect(EffectId::Plan { .. } | EffectId::Reduce { .. }, EffectFailure::Reported(_)) => {
             (ShardIndex::MAX, None)
         }
+        // A shard can have been misled only by the results of earlier stages.
         Failure::Permanent { shard, .. } | Failure::Attempts { shard, .. } => {
             (job.stage_of(*shard).map_or(0, |stage| stage.shards.first), None)
         }
@@ -51,11 +57,13 @@ fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let checks = world.verification.spot_checks();
     let under_way = BTreeSet::from_iter(checks.under_way(id));
     let mut confirmable = Confirmable::default();
+    // Unless the failure names its suspects, skip anchors' results and those that nobody could confirm.
     let suspects =
         checks.unconfirmed(id).take_while(|result| result.lease.shard < end).filter(|result| match named_suspects {
             Some(named_suspects) => named_suspects.contains(result.lease.shard),
             None => !world.agents[result.agent].anchor && confirmable.contains(world, result),
         });
+    // Allow at least one check even if the batch is at its limit, or the job would fail with suspects unchecked.
     let room = RECHECKS_MAX.saturating_sub(checks.chosen().len()).max(1);
     let shards = Runs::ascending(
         suspects.map(|result| result.lease.shard).filter(|shard| !under_way.contains(shard)).take(room),
@@ -73,12 +81,14 @@ fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
 pub fn doubted(world: &mut World, e: &ResultsDoubted) {
     let checks = world.verification.spot_checks_mut();
     let doubted = Vec::from_iter(e.shards.iter().filter_map(|shard| checks.take_unconfirmed(e.job, shard)));
+    // Drop what sampling has recorded about these results, so that none is chosen twice.
     spot_checks::forget(world, e.job, &e.shards);
     let mut confirmable = Confirmable::default();
     for candidate in doubted {
         let is_required = confirmable.contains(world, &candidate.result);
         world.verification.spot_checks_mut().choose(Candidate { is_required, ..candidate });
     }
+    // For explanations, record the job's last event as the cause of this event.
     world.batch.because(world.jobs[e.job].updated);
     spot_checks::try_finish_stage(world, e.job);
 }

@@ -1,4 +1,14 @@
 //! What spot checks and failed attempts do to the trust level of an agent, and of the other agents of its provider.
+//!
+//! A new agent is on *probation*, and becomes *trusted* once enough of its results have been confirmed. A *quarantined*
+//! agent gets one lease at a time, or none if it is also *suspended*, in which case its `lease_limit` is 0.
+//! `is_suspect` means quarantined or removed. An *anchor* is an agent that the operator trusts to settle disputes. An
+//! agent's *siblings* are its provider's other agents, apart from anchors.
+//!
+//! Failures alone do not quarantine an agent, because the shard may be at fault. Instead, a failed shard becomes a
+//! *probe*, and the agent is blamed if the shard then succeeds elsewhere.
+//!
+//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::spot_checks;
 use crate::agents::{Agent, Lost};
@@ -27,6 +37,8 @@ const SUSPECTS_MAX: usize = 1024;
 const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 
 /// Records the proof that an agent's result was wrong.
+///
+/// `e.result` is the event that delivered the wrong result, and `e.against` has those that delivered the correct ones.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     for received in e.against.iter().chain([&e.result]) {
         world.batch.because(*received);
@@ -40,6 +52,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     {
         world.verification.record_outcome(&result, CheckOutcome::Wrong);
     }
+    // Results that only this agent had confirmed have to be checked again.
     spot_checks::recheck_confirmed_by(world, e.agent);
 }
 
@@ -52,6 +65,8 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     if is_exempt || reason.ending().blame != Blame::Agent {
         return;
     }
+    // The first of the shards becomes a probe: at once after an invalid result, and otherwise each time that the agent
+    // has failed another `probe_after` times in a row.
     if *reason == RequeueReason::Rejected {
         world.verification.trust_mut().record_invalid_result(ended.agent, (*job, shards.0[0].first));
     } else {
@@ -92,6 +107,7 @@ pub fn suspend_arrivals(d: &mut Decider<'_>) {
 
 /// Quarantines agents that keep failing, or return an invalid result, where others succeed.
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
+    // These are the agents that a probe has blamed in this batch.
     for (agent, reason) in d.world.verification.trust().failing() {
         let reputation = &d.world.verification.trust()[agent];
         // Read the count of failures again. It has been reset if, since the agent was listed as failing, it has
@@ -104,6 +120,8 @@ pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
 }
 
 /// Promotes an agent if enough of its results in a row have been confirmed.
+///
+/// An agent on probation becomes trusted, and a quarantined one goes back on probation unless it is suspended.
 pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
     let verification = &d.world.verification;
     let Reputation { trust_level, confirmed_in_row, is_suspended, .. } = verification.trust()[agent];
@@ -118,6 +136,8 @@ pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
 }
 
 /// Quarantines the other agents of the provider of one that was proven wrong, or suspends them after repeated strikes.
+///
+/// `strikes` is the number of the provider's agents that have been proven wrong, including the `culprit`.
 pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u32) {
     let world = &*d.world;
     let provider = world.agents[culprit].provider;
@@ -128,7 +148,7 @@ pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u
     // more strikes it is allowed.
     let confirmed_agent_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
     let has_too_many_strikes = strikes as usize >= STRIKES_MAX + confirmed_agent_count / AGENTS_PER_STRIKE;
-    // An agent that is already quarantined is affected only if it now has to be suspended.
+    // An agent that is already suspect is affected only if it now has to be suspended, and can still get leases.
     let is_affected = |id: &AgentId| !trust[*id].is_suspect() || has_too_many_strikes && trust[*id].lease_limit() > 0;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
     let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;

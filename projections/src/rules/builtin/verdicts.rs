@@ -25,6 +25,12 @@
 //!
 //! If no further agent can be asked, the check is [abandoned](abandon). An anchor's result then wins the dispute, or
 //! else that of a majority if the check was required. Failing both, everyone in the dispute is quarantined.
+//!
+//! An *anchor* is an agent that the operator trusts. An agent is *independent* of another if it is an anchor or belongs
+//! to another provider. A *required* check is one that the job waits for, and in which only an anchor or another
+//! provider can confirm the result. A *critical* job needs every result confirmed. A check's `result` is the one that
+//! is being checked, its `confirmations` are the answers that match it, and its `results` are that result and all
+//! answers. `agreeing_min` is the job's quorum.
 
 use super::independence::{is_credible, is_independent_of, provider_of};
 use super::trust;
@@ -144,9 +150,11 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
             job,
             attempt,
             shards,
+            // The events that delivered the matching answers.
             evidence: receiving_events(alike.iter().flat_map(|check| check.confirmations())),
         });
         for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
+            // The agent may now have enough confirmed results for a higher trust level.
             trust::promote(d, agent);
         }
     }
@@ -156,7 +164,8 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
     demote_losers(d, check, correct, evidence);
-    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
+    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above. If
+    // the checked result has just been recalled, its check is closed already.
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
@@ -185,6 +194,7 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, eviden
             continue;
         }
         if evidence == Evidence::Proof && is_reproducible {
+            // The number of the provider's agents that have been proven wrong, including this one.
             let strike = d.world.verification.trust().strikes(d.world.agents[agent].provider) + 1;
             d.emit(AgentProvenWrong {
                 agent,
@@ -201,6 +211,7 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, eviden
                 trust::suspect_siblings(d, agent, strike);
             }
         } else {
+            // Unlike an outvoted agent, a refuted one also forfeits its held earnings.
             let reason = if by_anchor && is_reproducible { TrustReason::Refuted } else { TrustReason::Outvoted };
             d.emit(AgentQuarantined { agent, reason });
         }
@@ -235,6 +246,7 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
             .asked
             .iter()
             .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
+    // The job fails if a result that needs confirmation is in doubt, or if the job allows no unconfirmed result.
     let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
     if is_fatal {

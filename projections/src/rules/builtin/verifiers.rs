@@ -2,6 +2,15 @@
 //!
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
 //! most of its checks.
+//!
+//! An *anchor* is an agent that the operator trusts. An agent is *independent* of another if it is an anchor or belongs
+//! to another provider, and *suspect* if it is quarantined or removed. A *required* check is one that the job waits
+//! for, and in which only an anchor or another provider can confirm the result. A check is *disputed* once an answer
+//! differs from the checked result. Its `results` are that result and all answers, and `asked` lists the agents that it
+//! has been assigned to. A *critical* job needs every result confirmed.
+//!
+//! An agent's *window* is the number of short shards that it may hold at once. A *withheld* agent is kept free for the
+//! rest of the batch, for work that does not fit yet. A shard's *demand* is what it requires of an agent.
 
 use super::independence::{available, demand_of_check, is_independent_of, provider_of};
 use super::verdicts::{abandon, judge_answers};
@@ -71,16 +80,20 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         }
         // A decision about another check may have closed this one.
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
+        // Skip a check that an agent is working on. Once one of a job's checks has found all verifiers busy, search
+        // only for the job's disputes.
         if check.ready_at.is_none() || jobs_with_busy_verifiers.contains(&job) && !check.is_disputed() {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
+        // The number of the next attempt, or `None` if the check has had as many as it may.
         let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
 
         let mut eligibility = Eligibility::of(&d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
             Some((_, VerifierSearch::Busy)) => {
                 jobs_with_busy_verifiers.insert(job);
+                // Keep an agent free for the check, so that other work cannot starve it.
                 let awaits_anchor = eligibility.awaits_anchor();
                 let is_awaited = |id| eligibility.allows(id) && (!awaits_anchor || d.world.agents[id].anchor);
                 let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], is_awaited);
@@ -112,6 +125,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 judge_answers(d);
             }
         }
+        // A full sample suggests that more checks are waiting, so ask for another batch at once.
         d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
     }
     pending.flush(d);
@@ -147,6 +161,8 @@ impl<'w> Eligibility<'w> {
     fn allows_once_connected(&self, id: AgentId) -> bool {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
+            // A required check may go to a quarantined agent, or to the same provider again, if there is no fresh
+            // agent. A lease limit of 0 means that the agent is suspended or removed.
             let is_fresh = !world.verification.trust()[id].is_suspect()
                 && check.asked.iter().all(|asked| is_independent_of(world, id, *asked));
             return (is_fresh || !wants_fresh)
@@ -183,6 +199,7 @@ impl<'w> Eligibility<'w> {
             return voters.all(|voter| voter != id);
         }
         let is_quorum = matches!(world.jobs[job].submitted.verify, Some(Verify::Quorum { .. }));
+        // A quorum needs different providers, so here even an anchor may not share its provider with a voter.
         if is_quorum && !check.is_disputed() {
             voters.all(|voter| world.agents[voter].provider != world.agents[id].provider)
         } else {
@@ -193,9 +210,9 @@ impl<'w> Eligibility<'w> {
     }
 }
 
-/// Finds an agent for a check.
+/// Finds an agent for a check. `pending` has the assignments of this batch that are not in the state yet.
 ///
-/// `eligibility` is left as it was in the last search.
+/// For a required check, it changes `eligibility.wants_fresh`, and leaves it as it was in the last search.
 fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let world = eligibility.world;
     let check = eligibility.check;
@@ -216,6 +233,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);
     }
+    // A critical job waits for a verifier however long that takes, unless the check is disputed.
     let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
     if must_wait { VerifierSearch::Busy } else { VerifierSearch::None }
 }
@@ -229,6 +247,8 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
     let is_eligible = |id: &AgentId| eligibility.allows(*id);
     let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
+    // A check may go somewhat beyond the agent's window, but not beyond `leases_max`, the limit on an agent that has
+    // run short of a resource.
     let has_room = |id: &AgentId| {
         let worker = &workers[*id];
         load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
@@ -238,7 +258,8 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
             && may_use(world, withheld, *id, demand)
     };
 
-    // Prefer an anchor for these checks. Only a dispute waits for one that is busy.
+    // Prefer an anchor for a check that was marked for one, is disputed or has gone unanswered. Only a dispute waits
+    // for an anchor that is busy.
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
         let anchors = world.agents.anchors().filter(is_eligible);
         if let Some(anchor) = anchors.filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
@@ -249,7 +270,8 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
         }
     }
 
-    // Try a random sample of the agents first, and fall back on the scheduler's best.
+    // Try a random sample of the agents first, and fall back on the scheduler's best. The seed changes each time that
+    // an agent is asked, but not from batch to batch.
     let seed = u64::from(check.seed) << 8 | check.asked.len() as u64;
     let seen_max = world.scheduler.search_limit(AGENTS_SEEN_MAX);
     let sample =

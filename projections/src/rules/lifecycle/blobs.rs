@@ -1,4 +1,8 @@
 //! Admitting and recording the blobs that clients, the hub and agents store.
+//!
+//! A blob's `uploader` is set only if an agent uploads it, and names that agent and its lease. A *pack* is a blob that
+//! a node makes from the small logs, files and values of many tasks. An *implicit* blob is one that a client uploads
+//! only in order to submit a job. A job's *manifest* lists further inputs, which the hub records in one or more parts.
 
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -67,6 +71,8 @@ pub fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) 
 }
 
 /// Checks that the inputs listed for an unfinished job exist in its project.
+///
+/// `e.is_complete` marks the last part of a listing that the hub made while the job was waiting for its dependencies.
 pub fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     let job =
         world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;

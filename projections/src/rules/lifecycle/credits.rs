@@ -1,4 +1,17 @@
 //! How the events of the ledger affect the other subsystems.
+//!
+//! The events that are handled here move credits as follows:
+//!
+//! * `CreditReserved` moves them from a project into a job's escrow, and `CreditReleased` moves the rest back.
+//! * `CreditAccrued` pays for results, and `CreditVoided` reverses that *accrual* for results that were not signed in
+//!   time.
+//! * `CreditRefunded` returns what a job has paid for stages that were discarded.
+//! * The other events take earnings out of an agent's *holdback*, where they wait while they can still be forfeited.
+//!   `CreditPosted` makes them payable, `CreditForfeited` takes them after a verdict against the agent,
+//!   `CreditReturned` refunds them at an operator's request, and `CreditShared` helps to pay for a recomputation.
+//!
+//! An agent's *chain* lists the results that it has delivered, and keeps each until the agent has signed it.
+//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::jobs::funding;
 use crate::adapter::Adapters;
@@ -19,9 +32,11 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     if let Event::CreditReserved(e) = event {
         assert!(e.amount <= world.spendable(e.project), "only an unlimited project may overdraw its balance");
     }
+    // This moves the credits, and returns the ledger entries that it has posted.
     let entries = world.ledger.apply(event, &world.jobs, now);
     match event {
         Event::CreditReserved(e) => {
+            // Count the reservation towards the project's daily limit.
             world.tenants.spend(e.project, e.amount, now);
             execution::credits_reserved(world, e, adapters);
         }
@@ -36,6 +51,7 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             let confirmations = world.verification.trust()[e.agent].independent_count;
             // An agent that is being forgotten gets everything that is held, as if all of it had expired.
             let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
+            // Release the earnings. The call returns the last event that added to them.
             world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
             if e.reason == PostReason::Verified {
                 world.batch.because(world.verification.trust().last_evidence());
@@ -62,15 +78,18 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     | Event::CreditVoided(CreditVoided { job, .. })
     | Event::CreditRefunded(CreditRefunded { job, .. }) = event
     {
+        // Update the total that the job has been charged.
         world.jobs.charge(*job, Ledger::charged_by(&entries));
     }
     if let Event::CreditForfeited(CreditForfeited { agent, .. })
     | Event::CreditReturned(CreditReturned { agent, .. })
     | Event::CreditShared(CreditShared { agent, .. }) = event
     {
-        // This may have ended a review, for which the agent was kept.
+        // This may have ended a review of the agent's earnings, during which an offline agent is not forgotten. Restart
+        // the countdown to forgetting it.
         agents::restart_absence(world, *agent);
     }
+    // The project's first waiting job may have become affordable, or ceased to be.
     if let Some(project) = world.project_of(now.index, event) {
         funding::refresh(world, project);
     }
@@ -88,6 +107,7 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
 /// Takes the results that an accrual pays for off the ledger's unpaid list, and links them to the payment.
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
     for paid in &e.results {
+        // `mark_paid` returns the event that billed for the results.
         world.batch.because(world.ledger.mark_paid(e, paid));
         let accrual = TransferId::from_event(world.batch.index);
         match e.purpose {
@@ -102,6 +122,8 @@ fn mark_paid(world: &mut World, e: &CreditAccrued) {
 fn void_results(world: &mut World, e: &CreditVoided) {
     for PaidResults { agent, attempt, shards } in &e.results {
         for lease in shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: *attempt }) {
+            // The cause is the `shard.requeued` event that has voided the result, if there is one. Otherwise the result
+            // is voided here, and the cause is the end of its job or else the event that delivered it.
             let cause = world.aggregation.chains_mut().take_voided(*agent, lease).unwrap_or_else(|| {
                 let found = world.aggregation.chains()[*agent].accepted().find(|(_, result)| result.lease == lease);
                 let (position, outcome) =
@@ -116,6 +138,7 @@ fn void_results(world: &mut World, e: &CreditVoided) {
             });
             world.batch.because(cause);
         }
+        // Voided results no longer count towards the time by which the agent has to sign.
         world.aggregation.chains_mut().refresh_deadline(*agent);
     }
 }

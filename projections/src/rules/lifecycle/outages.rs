@@ -5,6 +5,10 @@
 //! | no leader, or a stalled one | `leader.started`, `leader.resumed` | the lease clock skips the outage |
 //! | no agent can reach the hub | `leases.paused` | the lease clock stops until they have had time to return |
 //! | storage full or away | `storage.changed` | agents that keep reporting keep their leases, beyond any allowance |
+//!
+//! The *lease clock* measures lease deadlines, and does not count the time of the first two kinds of outage. An
+//! attempt's *allowance* is the total time that it may take, and a *term* is the time until its lease has to be
+//! renewed. A *grant* is the leases from one `shard.assigned` event that their agent still holds.
 
 use crate::rules::base::decider::Decider;
 use crate::scheduler::Grant;
@@ -55,6 +59,7 @@ pub fn storage_changed(world: &mut World, e: &StorageChanged) {
         // An outage begins, during which attempts may exceed their allowance. Renew all leases now, because their
         // current terms may have been cut short to fit the allowance.
         (None, Some(_)) => world.scheduler.renew_all(world.agents.connected(), &world.cluster, now.at),
+        // The outage ends. Running attempts get more time, to make up for it.
         (Some(outage), None) => {
             let lasted = now.elapsed.since(outage.since);
             world.scheduler.extend_allowances(lasted, RECOVERY_TIME, now.elapsed);
@@ -66,6 +71,8 @@ pub fn storage_changed(world: &mut World, e: &StorageChanged) {
 
 /// Returns whether an outage of the hub may be why a grant looks slow or unstarted. Such work is not moved or
 /// duplicated.
+///
+/// That is so during an outage, and for `RECOVERY_TIME` after it if the grant was made before the outage ended.
 pub fn may_have_held_up(d: &Decider<'_>, grant: &Grant) -> bool {
     let world = &*d.world;
     if world.cluster.storage_outage().is_some() || world.agents.losses().paused_by().is_some() {

@@ -1,4 +1,8 @@
 //! Quarantining and removing agents, whether an operator asks for that or verification does.
+//!
+//! A *quarantined* agent gets at most one lease at a time, and a *removed* one is barred for good. A *verdict* against
+//! an agent makes it forfeit its *holdback*, the earnings that are still held. To *recall* an agent's results is to
+//! take them out of unfinished jobs, so that their shards run again.
 
 use crate::adapter::Adapters;
 use crate::ledger::Refund;
@@ -19,6 +23,8 @@ pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
     let reputation = world.verification.trust().get(e.agent).ok_or_else(|| Rejection::not_found(e.agent))?;
     check_name("/reason", &e.reason)?;
     ensure(e.dishonest || !e.refund, || Rejection::out_of_range("/refund", "requires `dishonest`"))?;
+    // Allowed changes return early, and the other arms give the words for the rejection. Removing an agent as dishonest
+    // is allowed even if it has been removed already, because that adds a verdict.
     let (action, reason) = match (reputation.trust_level, e.to) {
         (_, TrustLevel::Removed) if e.dishonest => return Ok(()),
         (TrustLevel::Removed, _) => ("change the agent's trust level", "it has been removed permanently"),
@@ -56,6 +62,9 @@ pub fn grant_requests(d: &mut Decider<'_>) {
 }
 
 /// Quarantines an agent, and recalls its results if the reason casts doubt on them.
+///
+/// The reason is a *dispute* if other agents disagreed with this one without proving it wrong. The agent is *refuted*
+/// if an anchor, which is an agent that the operator trusts, disagreed about a result that must be bit-identical.
 pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Quarantined, e.reason);
     if e.reason.is_dispute() {

@@ -3,6 +3,11 @@
 //! Invariants: a start never takes a pool beyond its maximum, counting all that either the hub or the engine knows of,
 //! and only a machine without an agent is withdrawn. That ends its token, so it cannot become busy before it is
 //! cancelled.
+//!
+//! A *pool* is a provider's source of agents, and its *engine*, such as Slurm, starts its machines. The pool *polls*
+//! the hub with a list of the engine's machines, and with a fresh enrolment token for each machine that it may be asked
+//! to start. Pools and machines are identified by the index of the event that created them. A pool *defers* while it
+//! waits for other pools' pending machines to take the work.
 
 mod need;
 
@@ -66,9 +71,12 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     // are too many, those that have queued longest at the engine (such as Slurm) are kept.
     let mut coming_count = 0;
     for (machine_id, machine) in world.agents.pools().machines(id) {
+        // A machine that the engine does not list is gone, unless it was requested too recently to be listed.
         let is_missing = !is_listed(&machine_id)
             && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
         let is_gone = is_missing || poll.failed.binary_search(&machine_id).is_ok();
+        // A machine is not needed if enough others are coming, or if it was requested before the pool's settings
+        // changed.
         let is_needless = coming_count >= need.alone || machine_id < pool.declared;
         if machine.agent.is_none() && !can_enrol(world, machine_id) {
             ended.push((machine_id, MachineEnd::Withdrawn));
@@ -93,6 +101,7 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     let is_deferring = is_still_short || missing_count_for(need.shared) < missing_count_for(need.alone);
     let may_defer = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
     let wanted_count = missing_count_for(if may_defer { need.shared } else { need.alone });
+    // Start nothing in a poll that finds a machine which has failed, or has ended without ever having had work.
     let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
     Answer {
         ended,
@@ -130,6 +139,9 @@ fn awaits_work(world: &World, pool: &Pool, machine: Machine) -> bool {
 }
 
 /// Returns how many machines a pool may start at once, given those that it has.
+///
+/// `machines` has the IDs of the pool's machines that have not ended. The limit is 0 while the hub cannot take more
+/// agents, and while the pool is backing off.
 fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed) -> u32 {
     let is_hub_ready = world.cluster.storage_outage().is_none() && world.agents.require_room(pool.provider).is_ok();
     let has_token_room = world.agents.enrolments().count_of(pool.provider) < TOKENS_MAX;
@@ -162,12 +174,14 @@ pub(super) fn decide(d: &mut Decider<'_>) {
         if let Some(is_deferring) = deferral_change {
             d.emit(PoolDeferred { pool, is_deferring });
         }
+        // Each new machine gets one of the poll's tokens. A token that is already in use is skipped.
         for &token_digest in poll.token_digests.iter().take(start_count as usize) {
             if d.world.agents.enrolments().with_token(&token_digest).is_none() && !d.is_full() {
                 d.emit(MachineRequested { pool, token_digest });
             }
         }
     }
+    // A pool that has stopped polling first goes offline, and is forgotten when it expires again.
     while let Some((expires_at, pool)) = d.world.agents.pools().next_expiry()
         && expires_at <= d.world.elapsed()
         && !d.is_full()
@@ -193,6 +207,7 @@ pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
 /// Applies a decision about a pool.
 pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
     let now = world.now();
+    // Record the pool's last poll as the cause of this decision, for explanations.
     world.batch.because(world.agents.pools()[pool].polled);
     match event {
         Event::PoolDeferred(e) => {

@@ -3,6 +3,14 @@
 //! The count reads the scheduler's queue, which has no work that is paused, starved, capped or waiting for another job.
 //! Alike shards are counted together, and the search is bounded. It can only understate the need, and what it leaves
 //! out comes into view as the work before it starts.
+//!
+//! A *slot* is the room to run one shard. Slots and machines are counted in millionths (`WHOLE`). A *sample* describes
+//! a machine that a pool may start, either as one of its agents has offered it or as assumed from its settings. A
+//! *competitor* is another pool with machines pending.
+//!
+//! The queue is indexed by *shape*, which is what a shard requires of an agent apart from amounts. A *part* is one
+//! entry of the queue: either a job's retries or its *untouched* shards, which have never been assigned. A `Room` is a
+//! set of machine sizes, one of which a shard has to fit.
 
 use crate::agents::{Pool, PoolState, Sample};
 use crate::demand::{Demand, Sharing};
@@ -110,6 +118,7 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         needs_trial: false,
     };
     estimate.add_queue(pool);
+    // One machine is needed even without a count, to try the pool again, to end a pause or to carry out a spot check.
     let needs_one = estimate.needs_trial || could_end_pause(world, pool, now) || could_confirm(world, pool);
     let machines_min = if needs_one { 1 } else { 0 };
     Need {
@@ -119,8 +128,11 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
 }
 
 /// Returns whether work that a pool could run is stuck on lost agents, for which the hub would wait for days.
+///
+/// Leases are paused while the hub has lost contact with all agents, and the first agent to connect ends the pause.
 fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
     let scheduler = &world.scheduler;
+    // Take one grant of each disconnected agent that still holds leases.
     let stuck_grants = scheduler.workers().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
     world.agents.losses().paused_for(now) >= PAUSE_MAX
         && world.agents.connected_count() == 0
@@ -135,6 +147,8 @@ fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
     let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| !job.is_held_back()));
     for job in jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX) {
+        // Find a check that the job cannot do without and that no agent is working on. The pool's provider must have no
+        // result in it yet, and the pool's machines must be able to run it.
         let check_for_pool = checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
             check.is_required
                 && check.ready_at.is_some()
@@ -187,17 +201,23 @@ impl Count<'_> {
     }
 
     /// Counts the shards of one entry of the queue that fit into `room`.
+    ///
+    /// `samples` has the pool's machines that suit the entry's shape, and `room` their sizes. The count goes into
+    /// `self.alone` and `self.shared`.
     fn add_part(&mut self, pool: &Pool, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
         let world = self.world;
         let job = &world.jobs[id];
         let work = world.scheduler.work(id).expect("a queued job is unfinished");
         for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
             self.items_left -= 1;
+            // Skip a task that waits to be checked if this provider's vote would not count.
             if !verifiers::welcomes(world, id, first, pool.provider) {
                 continue;
             }
             let demand = work.demand(job, first);
             let Some(sample) = first_suitable(samples, job, part, &demand) else { continue };
+            // Only a machine that the pool is unlikely to start could run these shards, which justifies one trial at
+            // most.
             if !pool.samples.is_likely(sample) {
                 if !self.needs_trial {
                     self.needs_trial = self.take_slots(id, part, 1) > 0;
@@ -280,6 +300,8 @@ fn slots_per_machine(sample: &Sample, demand: &Demand) -> u64 {
 
 /// Returns how many more of a job's shards are worth running in parallel, in millionths, if each parallel slot has to
 /// get at least `worthwhile_ms` of work.
+///
+/// `u64::MAX` means that there is no limit.
 fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) -> u64 {
     let job = &world.jobs[id];
     let grants = || world.scheduler.leases().of_job(id);
@@ -305,6 +327,7 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
     if overdue_count > busy_count {
         return u64::MAX;
     }
+    // Divide the remaining work into slots of `worthwhile_ms` each, and subtract the slots that are already busy.
     let lease_count = job.queued_count().div_ceil(job.batch_size().max(1).into()) + busy_count;
     let parallelism_per_lease = lease_ms.max(1) * WHOLE / worthwhile_ms;
     (lease_count * parallelism_per_lease).saturating_sub(busy_count * WHOLE)

@@ -2,6 +2,9 @@
 //!
 //! An addition names its first task, and is admitted only if that is the job's next one. A repeated or concurrent
 //! request can therefore never add tasks twice, although the state remembers no request.
+//!
+//! Each addition becomes a stage of the job, and brings its spec as a patch to the job's spec. A *demand* is what a
+//! task requires of its agent.
 
 use crate::adapter::{Adapters, TaskAdapter};
 use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spec};
@@ -49,6 +52,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     })?;
 
     let stage = build_stage(world, by, e, adapter)?;
+    // The job's own demand was checked at submission, so only a different one has to be checked here.
     if stage.demand != job.stages[0].demand {
         check_schedulable(world, &stage.demand, job.submitted.allow_wait)?;
     }
@@ -74,6 +78,9 @@ fn check_limits(job: &Job, e: &TasksAdded) -> Admitted {
 }
 
 /// Returns the job's summary as it is after an addition.
+///
+/// The summary holds what the limits need to know about the submission and all additions together. The first addition
+/// starts it from the submission.
 fn summary_after(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> AdditionSummary {
     let job = &world.jobs[e.job];
     let is_private =
@@ -126,6 +133,7 @@ fn build_stage(
     ensure(keeps_software && policy == inherited, || {
         Rejection::out_of_range("/spec", "added tasks must have the job's options and need its software")
     })?;
+    // The stage demands what the job does, plus the further software and the agent features that its spec needs.
     let mut demand = job.stages[0].demand.clone();
     for name in software.into_iter().filter(|name| !inherited_software.contains(name)) {
         if let Err(position) = demand.required.software.binary_search(&name) {
@@ -165,6 +173,7 @@ pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adap
         spec_patch: e.spec_patch.clone(),
         plan_body: stage.plan_body.clone(),
     };
+    // The stage leaves the state once its tasks have finished, so a record of the addition goes to disk.
     world.batch.retired_changes.push(RetiredChange::AddAddition(Arc::new(record)));
     world.jobs.add_tasks(e.job, stage, summary);
     blobs::hold_inputs(world, e.job, &e.inputs);

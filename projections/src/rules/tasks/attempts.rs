@@ -1,6 +1,9 @@
 //! Retrying tasks whose attempt has ended without a result, and giving up on those that no agent can run.
 //!
 //! Unlike a shard of a built-in kind, a task fails alone, and its job carries on.
+//!
+//! To *abandon* a task is to fail it without a result. A task runs *in place* if it runs in the user's own folder,
+//! where a second run could do harm.
 
 use super::{in_place, rows, vanishing, verifiers};
 use crate::jobs::{Job, Progress};
@@ -17,12 +20,16 @@ use forge_event::{
 const FIRST_TASK_COUNT: ShardIndex = 10;
 
 /// Requeues tasks after an attempt by `agent`, and gives up on those that have reached a limit.
+///
+/// `reported` is the agent's own error, if it has sent one. The tasks are always requeued first, because only a queued
+/// task can be abandoned.
 pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     d.emit(e.clone());
     if in_place::forbids_repeat(&d.world, &e, reported.as_ref()) {
         let cause = Abandonment::InPlace(e.reason, reported);
         return d.emit(ShardAbandoned { job: e.job, agent, shards: e.shards, cause });
     }
+    // Tasks that did not fit on this agent's disk are retried on a larger one, whatever the limits say.
     if may_fit_elsewhere(&d.world, &e, agent, reported.as_ref()) {
         return;
     }
@@ -46,6 +53,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
     if !verifiers::vote_groups(world, e.job, task).is_empty() {
         return false;
     }
+    // A revoked lease counts against the task only if agents keep vanishing while they run it.
     if e.reason == RequeueReason::Revoked {
         return vanishing::kills_its_machines(world, e.job, task);
     }
@@ -55,6 +63,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
 /// Gives up on tasks that `e` has requeued after an attempt by `agent`.
 fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     let ShardRequeued { job: id, shards, reason, attempt } = e;
+    // Convert the lease's attempt number to the one that users see.
     let attempt = d.world.scheduler.history(id, shards.0[0].first).attempt_number(attempt);
     let cause = reported.map_or(Abandonment::Lost { attempt, reason }, Abandonment::Reported);
     d.emit(ShardAbandoned { job: id, agent, shards, cause: cause.clone() });
@@ -70,6 +79,8 @@ fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Opti
 ///
 /// It looks at the tasks with the lowest numbers, not at the first to finish. Those could be a few tasks with bad
 /// parameters that fail fast while the others are running well.
+///
+/// A job is exempt if its client has set `max_failures`, or can still add tasks.
 fn cannot_start(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("only tasks of unfinished jobs are abandoned");
@@ -100,6 +111,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
     advance(world, e.job, Progress::Settled { were_started: true }, e.shards.count());
     for shard in e.shards.iter() {
         let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
+        // Record the event that requeued the task as a cause of this one, for explanations.
         world.batch.because(wait.expect("an abandoned task has been requeued").origin);
         let attempt = world.scheduler.history(e.job, shard).last_attempt;
         rows::abandon(world, e.agent, LeaseId { job: e.job, shard, attempt }, e.cause.clone());

@@ -2,6 +2,8 @@
 //!
 //! A request stays pending until its task can be stopped without stopping another. In a batch, that is once the agent
 //! has said which task is the slow one, and the task may well finish before then.
+//!
+//! A *batch* is several short tasks under one lease, and a *row* is the record of a task's final outcome.
 
 use super::rows;
 use crate::jobs::Progress;
@@ -66,6 +68,7 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
     };
     let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
     let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
+    // One event cancels a limited number of tasks. If there may be more, ask for another event batch at once.
     d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
     if !tasks.is_empty() && !d.is_full() {
         d.emit(TasksCancelled { job, tasks });
@@ -77,6 +80,7 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
 
 /// Returns the leases that are running a task which is to be cancelled.
 pub fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
+    // In a batch that its agent has shortened, the last task is the one that is running.
     let stops_no_other_task = |lease: LeaseId| {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
             || world.scheduler.attempts().observed(lease).is_some_and(|attempt| attempt.is_shortened)
@@ -95,8 +99,10 @@ pub fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
 /// Records the final outcome of cancelled tasks.
 pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
     for task in tasks.iter() {
+        // Record the request as the cause of this event, for explanations.
         world.batch.because(request_for(world, *job, task));
         let work = world.scheduler.work(*job).expect("only tasks of unfinished jobs are cancelled");
+        // Count the task as finished, unless an accepted result has done so. A requeued task counts as started.
         if !work.is_accepted(task) {
             let were_started = work.wait(task).is_some();
             advance(world, *job, Progress::Settled { were_started }, 1);

@@ -8,6 +8,11 @@
 //! A wrong success is evidence about the whole project. An agent that is *outvoted* loses the job's leases, and the
 //! rows that it has computed or confirmed run again. It is also *restricted* to verified work in that project, unless
 //! the difference may be due to its class of CPU or to an erratic program.
+//!
+//! An agent is *contradicted* if a task that it failed has succeeded elsewhere, or if one that it left without a result
+//! has got a result elsewhere. It is outvoted if it succeeded, but enough independent agents agree on another result. A
+//! *row* is a task's final outcome, and to *recall* a row is to drop it and run the task again. `world.batch.because`
+//! records a cause of the current event, for explanations.
 
 use super::verifiers::cpu_class;
 use super::{recall, verdicts, verifiers};
@@ -60,6 +65,7 @@ fn is_dispensable(world: &World, id: JobId, agent: AgentId) -> bool {
     if job.task_verification().is_some() { verifiers::has_quorum(world, job, peers) } else { peers.next().is_some() }
 }
 
+/// Returns whether an agent is contradicted often enough to be excluded from a job, and the job can do without it.
 fn is_due_for_exclusion(world: &World, job: JobId, agent: AgentId) -> bool {
     let records = world.scheduler.track_records();
     let Some(record) = records.get(job, agent) else { return false };
@@ -83,11 +89,13 @@ pub fn exclude_outliers(d: &mut Decider<'_>) {
         let agent = ended.agent;
         d.working_on(job);
         if is_due_for_exclusion(&d.world, job, agent) && !d.is_full() {
+            // This is the time from the assignment of the contradicted attempt to its end.
             let lost_ms = ended.start.map_or(0, |start| ended.ended_at.since(start.at).0);
             let doublings = d.world.scheduler.track_records().get(job, agent).map_or(0, |it| it.exclusion_count);
             let time_ms = EXCLUSION_MS_MIN.max(lost_ms * LOST_TIME_FACTOR) << doublings.min(DOUBLINGS_MAX);
             let until = d.world.at.after(DurationMs(time_ms));
             d.emit(AgentExcluded { job, agent, until, task, attempt });
+            // Ask for a batch at the end of the exclusion, so that the agent is readmitted on time.
             d.wake_at(until);
         }
     }
@@ -95,6 +103,7 @@ pub fn exclude_outliers(d: &mut Decider<'_>) {
 
 /// Gives the agents that are excluded another chance, once their time is up or their job needs them.
 pub fn readmit_due(d: &mut Decider<'_>) {
+    // This is a bounded sample of the agents that are excluded or await a verdict.
     for (job, agent) in verdicts::watched(d) {
         d.working_on(job);
         let record = d.world.scheduler.track_records().get(job, agent);
@@ -113,6 +122,7 @@ pub fn excluded(world: &mut World, e: &AgentExcluded) {
     world.batch.because(world.jobs[e.job].updated);
     let host = world.agents[e.agent].capabilities.host.clone();
     world.jobs.name_excluded(e.job, ExcludedAgent { agent: e.agent, host, task: e.task, attempt: e.attempt });
+    // The event has a date, whereas the record uses elapsed time, which never goes backwards.
     let until = world.clocks().elapsed_at(e.until);
     let records = world.scheduler.track_records_mut();
     records.add_excluded_by(e.agent, e.job, world.at);
@@ -133,6 +143,8 @@ pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
 }
 
 /// Records what the comparison of a verified task has found, and deals with the agents that it has outvoted.
+///
+/// `is_disputed` says that the task's votes, which are its agents' results, were not all the same.
 pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: bool) {
     let votes: Vec<ReportedOutcome> =
         verifiers::vote_groups(world, e.job, e.task).into_iter().flatten().cloned().collect();
@@ -149,6 +161,7 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
     {
         set_last_check(world, e.job, agent, LastCheck::Agreed);
     }
+    // The votes differ and none of them stands, so the task fails as disputed.
     let is_undecided = is_disputed && e.agreeing.is_empty();
     if !is_undecided && e.outvoted.is_empty() {
         return;
@@ -159,6 +172,7 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
         // The program is erratic, so its earlier majorities were chance.
         world.jobs.update_verification(e.job, |verification| verification.counts.disputed += 1);
         world.scheduler.workers_mut().clear_outvoted_by(e.job);
+        // The votes are sorted by the size of their group, so `votes[0]` has the most support.
         let support_for = |vote: &ReportedOutcome| votes.iter().filter(|other| other.kind == vote.kind).count();
         for vote in votes.iter().filter(|vote| vote.is_success()) {
             let is_outnumbered = support_for(vote) < support_for(&votes[0]);
@@ -177,7 +191,11 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
     }
 }
 
-/// Records the outcome of an agent's check. If nothing speaks for its rows in a sampled job any more, they run again.
+/// Records the outcome of the last check of an agent's successes in a job, unless the agent has been outnumbered, which
+/// is permanent.
+///
+/// The agent's rows run again if its first check is disputed or it is outnumbered now, because those rows may never
+/// have been checked. A critical job is exempt, because it checks every row.
 fn set_last_check(world: &mut World, job: JobId, agent: AgentId, outcome: LastCheck) {
     let is_in_doubt = world.scheduler.track_records_mut().update(job, agent, |record| {
         if record.last_check == LastCheck::Outnumbered {
@@ -191,6 +209,9 @@ fn set_last_check(world: &mut World, job: JobId, agent: AgentId, outcome: LastCh
     }
 }
 
+/// Returns a vote as the record of a dispute shows it, or `None` if the report is not a vote.
+///
+/// An outvoted agent is blameless unless the winners with its own class of CPU have a quorum by themselves.
 fn describe(world: &World, e: &TaskSettled, vote: &ReportedOutcome) -> Option<DisputedResult> {
     let OutcomeKind::Vote { product, .. } = vote.kind else { return None };
     let agent = vote.agent();
@@ -207,10 +228,10 @@ fn describe(world: &World, e: &TaskSettled, vote: &ReportedOutcome) -> Option<Di
     })
 }
 
-/// Keeps an outvoted agent from the project's unchecked work. If the others have succeeded, it also recalls the
+/// Restricts an outvoted agent to verified work in the job's project. If the others have succeeded, it also recalls the
 /// agent's earlier results of this program. If they have failed, they may only lack a library.
 ///
-/// The agent keeps its unchecked work if the job has a disputed task, or if most agents would then be restricted.
+/// The agent is not restricted if the job has a disputed task, or if most agents would then be restricted.
 fn blame(world: &mut World, id: JobId, agent: AgentId, have_others_succeeded: bool) {
     world.jobs.count_wrong_results(id, 1);
     let job = &world.jobs[id];
@@ -223,6 +244,7 @@ fn blame(world: &mut World, id: JobId, agent: AgentId, have_others_succeeded: bo
     let restricted =
         workers.outvoted_of(project).filter(|other| *other != agent && world.agents[*other].session.is_some());
     let restricted_count = restricted.count() + 1;
+    // Count the unrestricted agents only as far as needed to know that they are as many as the restricted ones.
     let remaining = peers(world, id, agent).filter(|other| workers.outvoted_in(project, *other).is_none());
     let remaining_count = remaining.take(restricted_count).count();
     if !is_erratic && remaining_count == restricted_count {

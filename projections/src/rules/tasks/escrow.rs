@@ -14,6 +14,9 @@
 //! reserve, the tasks are stopped and requeued.
 //!
 //! No payment exceeds the escrow, so no limit on credits is ever exceeded.
+//!
+//! The *meter* sums the CPU time of the job's attempts on which an agent has reported. The *headroom* is how much more
+//! the escrow may receive before it reaches the project's balance or a limit on credits.
 
 use crate::cluster::Deadline;
 use crate::jobs::Job;
@@ -54,6 +57,7 @@ impl<'w> Escrow<'w> {
         let price = world.ledger.price_of(job)?;
         let meter = world.scheduler.attempts().meter(id);
         let work = world.scheduler.work(id);
+        // The deposit is that of the next task: the first that was never assigned, or else the first requeued one.
         let first_untouched = work.and_then(|work| work.untouched().first());
         let next = first_untouched.or_else(|| work?.requeued().next()).unwrap_or(0);
         let limit = job.time_limit(next)?;
@@ -97,6 +101,8 @@ impl<'w> Escrow<'w> {
         let reserved = world.ledger.escrow(id);
         let job_max = self.job.submitted.limits.max_credits();
         let spent = Credits(self.job.charged);
+        // Each entry is the room that one limit leaves. The limits are the project's balance, the job's `max_credits`,
+        // the project's daily limit, and its quota of reserved credits.
         let limits = [
             Some((available.0, CreditLimit::Balance { available, reserved })),
             job_max.map(|max| (max.0.saturating_sub(funded), CreditLimit::Job { max, spent })),
@@ -148,6 +154,8 @@ impl<'w> Escrow<'w> {
     }
 
     /// Returns when the running tasks will have used up the escrow, or `None` if they cost nothing.
+    ///
+    /// `now` and the result are on the lease clock, which pauses during outages of the hub.
     pub fn runs_out_at(&self, now: Deadline) -> Option<Deadline> {
         let cpu_ms_left = self.price.cpu_ms_for(self.balance)?.saturating_sub(self.meter.cpu_ms(now));
         let ms_left = cpu_ms_left.checked_div(self.meter.running_cpus.unsigned_abs().into())?;

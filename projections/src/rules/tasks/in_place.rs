@@ -1,6 +1,9 @@
 //! Tasks that run in place. Two runs would write to one folder, so one that may have started is never repeated unasked.
 //!
 //! No failure is rerun on another agent, then. A broken machine is recognised by failing while another one does not.
+//!
+//! *In place* means in the user's own folder, with the user's environment. A *pool* starts machines on demand, often
+//! with a limited lifetime. A *row* is a task's final outcome.
 
 use crate::rules::base::candidates::{Objection, candidates};
 use crate::world::{RowOutcome, TaskRow, World};
@@ -44,7 +47,10 @@ pub fn forbids_repeat(world: &World, e: &ShardRequeued, reported: Option<&Diagno
 }
 
 /// Returns the leases that an agent would start a second time, because it may have restarted since it got them.
+///
+/// Each entry has the job, the attempt number and the tasks of one grant.
 pub fn leases_at_risk(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNumber, Runs)> {
+    // An ephemeral agent cannot return after a restart, and one that still holds tasks has not restarted.
     let is_same_process = e.capabilities.is_ephemeral || !e.held.is_empty();
     if is_same_process {
         return Vec::new();
@@ -96,6 +102,7 @@ pub fn objection(
         return Some(Objection::LeavesTooSoon);
     }
 
+    // A machine is paused for a user after several of that user's tasks in a row have failed on it.
     let pause_of = |agent| world.scheduler.track_records().streaks.pause(&(user, machine_of(world, agent)));
     let pause = pause_of(agent).filter(|pause| pause.applies(job.created_elapsed, world.elapsed()))?;
     // If every machine is failing, the program is to blame.

@@ -1,4 +1,8 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
+//!
+//! An attempt is *interrupted* if the hub ends its lease while its agent may still be running it. The agent can then
+//! *salvage* the attempt, which means delivering its logs and any checkpoint. An attempt is *preempted* if its agent
+//! stops it, as when that agent shuts down. A task *races* while several agents run it at once.
 
 use super::outcomes;
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
@@ -17,7 +21,7 @@ use forge_event::{
     RequeueReason, Resources, RevokeReason, Runs, limits,
 };
 
-/// Adds an attempt to the projection on disk.
+/// Queues the record of an attempt to be written to disk, outside the replicated state, and returns the record.
 pub(super) fn keep(world: &mut World, attempt: EndedAttempt) -> Arc<EndedAttempt> {
     let attempt = Arc::new(attempt);
     world.jobs.count_attempt_record();
@@ -26,8 +30,11 @@ pub(super) fn keep(world: &mut World, attempt: EndedAttempt) -> Arc<EndedAttempt
 }
 
 /// Records the attempts of leases that are about to end without a result.
+///
+/// `reported` is the agent's own error, if it has sent one.
 pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<&Diagnostic>) {
     use RequeueReason::*;
+    // Some endings do not count as attempts, and leave no record.
     if !reason.is_attempt() {
         return;
     }
@@ -54,6 +61,7 @@ pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, repor
             },
         );
         let counts_against_agent = reason.ending().blame == Blame::Agent || reason == Crashed;
+        // The agent's report is kept while the task has no result, so that another agent's result can contradict it.
         if counts_against_agent && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
             outcomes::add_failed_attempt(world, record.clone(), OutcomeKind::NoResult, DurationMs(0));
         }
@@ -104,9 +112,13 @@ pub(super) fn outcome_of(
 }
 
 /// Ends the attempts that report a preemption which the hub does not accept. Their results then find no lease.
+///
+/// This runs before the batch's results are accepted or rejected.
 pub fn refuse_preemptions(d: &mut Decider<'_>) {
     let world = &*d.world;
     let mut preempted = Vec::new();
+    // An agent's chain lists the results that it has delivered, in order. Look at the undecided ones that have passed
+    // validation, which is when no bit of `checks` is set.
     for &(agent, position) in world.aggregation.chains().undecided() {
         if let Some(result) = world.aggregation.chains()[agent].unsigned_from(position).next()
             && result.checks.bits == 0
@@ -143,8 +155,11 @@ fn preemption_refusal(world: &World, agent: AgentId, lease: LeaseId) -> Option<R
 }
 
 /// Lets a task that was stopped for lack of credits resume from what it saved then, unless it has started again.
+///
+/// `assigned` is the event that granted the attempt's lease, under which its uploads are recorded.
 fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex, adapters: &dyn Adapters) {
     let Some(work) = world.scheduler.work(e.job) else { return };
+    // The task must still be queued, with no later attempt, and the checkpoint's blob must have been uploaded.
     if work.wait(e.shard).is_some()
         && work.history(e.shard).last_attempt == e.attempt
         && let Some(outcome @ TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), .. }) =
@@ -164,6 +179,8 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
         adopt_checkpoint(world, e, assigned, adapters);
     }
     let outcome = outcome_of(world, e.job, &e.result[..].into(), adapters);
+    // Only an attempt that was cancelled or ran out of credits keeps a checkpoint. `Refused` means that the hub did not
+    // store the attempt's outputs.
     let checkpoint = match outcome.map(|outcome| outcome.verdict) {
         _ if !record.may_deliver_checkpoint() => None,
         Some(TaskVerdict::Checkpointed(digest)) => Some(AttemptCheckpoint::Delivered(digest)),
@@ -184,6 +201,8 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
 
 /// Returns whether an agent can get back an attempt that was revoked while it was away: the task is still waiting, has
 /// had no later attempt, and fits on that agent now.
+///
+/// An attempt that ran a batch of several tasks is never given back.
 pub fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     let (Some(work), Some(attempt)) =
         (world.scheduler.work(lease.job), world.scheduler.attempts().interrupted(agent, lease))

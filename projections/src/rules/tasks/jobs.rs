@@ -50,8 +50,8 @@ pub fn admitted(world: &mut World, id: JobId) {
     world.jobs.conclude(id, world.batch.index);
 }
 
-/// Settles what a job that has just finished shows. It keeps its files, because its rows refer to them even if it has
-/// failed.
+/// Records whether the verification of a job that has just finished is complete, which decides the rows (the outcomes
+/// of tasks) that clients see. The job keeps its files, because its rows refer to them even if it has failed.
 pub fn finished(world: &mut World, id: JobId) {
     let job = &world.jobs[id];
     let project = job.project();
@@ -61,6 +61,7 @@ pub fn finished(world: &mut World, id: JobId) {
         let is_verified = has_ended_normally && job.is_complete();
         world.jobs.end_verification(id, is_verified);
     }
+    // Record the agents behind the results, so that a later verdict against one of them can recall this job.
     if !world.jobs[id].withholds_results() {
         world.jobs.set_contributors(id, world.scheduler.track_records().contributors(id).collect());
     }

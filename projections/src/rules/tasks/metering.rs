@@ -2,6 +2,10 @@
 //!
 //! A job whose [escrow](super::escrow) cannot cover its next task is *starved*: it leaves the scheduler's queues,
 //! so that it holds up nobody, and waits for credits like an unfunded stage.
+//!
+//! The escrow holds the credits that are reserved for the job. A *prefetched* task is sent to an agent before that
+//! agent has a free CPU. A *build* prepares a job's software on an agent, and is billed to one of the tasks that wait
+//! for it. `cluster.deadline(at)` is the time `at` on the lease clock, which pauses during outages of the hub.
 
 use super::escrow::{Escrow, UNOBSERVED_TIME_MAX};
 use crate::adapter::TaskOutcome;
@@ -38,6 +42,8 @@ fn paid_until(world: &World, agent: AgentId) -> Deadline {
 
 /// Notes that leases which are about to end have to be paid for in this batch, and returns their run times, capped at
 /// what is possible.
+///
+/// `reported_times` has one time for each lease of `end`, in order, and so has the result.
 fn bill(
     world: &mut World,
     end: LeaseEnd<'_>,
@@ -49,6 +55,7 @@ fn bill(
     let count = shards.count();
     let times =
         Vec::from_iter(end.leases().zip(reported_times).map(|(lease, time)| credible_time(world, agent, lease, time)));
+    // `reported_cpu_ms` counts the tasks' real CPUs. `billed_cpu_ms` also counts the CPUs that stand for their GPUs.
     let mut reported_cpu_ms = 0;
     let mut billed_cpu_ms = 0;
     for (task, time) in shards.iter().zip(&times) {
@@ -96,6 +103,8 @@ fn bill(
 
 /// Bills results by the time that their agent reports, and updates the job's run time estimate. Call this while their
 /// leases are live.
+///
+/// `outcomes` has one entry for each lease of `end`. An entry has several parts if the lease ran a batch of tasks.
 pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOutcome>]) {
     let reported_times =
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
@@ -121,6 +130,7 @@ pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOu
     });
     let job = &world.jobs[end.job];
     world.scheduler.refresh_queue(end.job, job);
+    // Slow attempts can be recognized only once the job's typical run time is known.
     if !was_known && job.task_times().are_known() {
         world.scheduler.watch_stragglers(end.job, job, None, &world.cluster);
     }
@@ -205,6 +215,7 @@ pub fn top_up(d: &mut Decider<'_>, job: JobId) -> Vec<(AgentId, LeaseId)> {
 /// Re-evaluates when a job's escrow runs out, and whether the job is starved: it has a task to start, but too little
 /// escrow for it. Returns how that affects the job's place in its project's queue for credits.
 pub fn refresh(world: &mut World, id: JobId) -> CreditWait {
+    // If agents have reported on any of the job's attempts, schedule the next top-up for when those use up the escrow.
     if world.scheduler.attempts().meter(id).count > 0 {
         let now = world.cluster.deadline(world.at);
         let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
@@ -216,6 +227,7 @@ pub fn refresh(world: &mut World, id: JobId) -> CreditWait {
     let job = &world.jobs[id];
     let was_starved = job.is_starved();
     let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
+    // Have `settle` look at this job, to top up or shrink its escrow.
     world.jobs.request_escrow_review(id);
     if !is_starved && !was_starved {
         return CreditWait::Unaffected;
@@ -283,6 +295,8 @@ pub fn settle(d: &mut Decider<'_>) {
         // project.
         let are_other_jobs_running = d.world.jobs.load(project).running_count > job.running_count();
         let is_running = job.in_flight_count > 0;
+        // A starved job that cannot be topped up fails, unless it may wait or one of those tasks can still help. Other
+        // jobs cannot help it past its own `max_credits`.
         match escrow.top_up_for_one() {
             Ok(amount) => reserve_credits(d, id, amount),
             Err(failure) if is_running || may_wait(&d.world, id, &failure) => {}

@@ -19,6 +19,9 @@
 //!
 //! A failure in an unverified job is never checked if the task runs in place, is its job's only task, has already
 //! failed on another agent, or has no other agent to go to.
+//!
+//! A *report* is how one agent says that its attempt has ended, and a *vote* is a report whose result can become the
+//! task's *row*, its final outcome. A task runs *in place* if it runs in the user's own folder.
 
 use super::{interruptions, rows, verdicts, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
@@ -44,6 +47,9 @@ enum Need {
 }
 
 /// Changes the reports about a task, and keeps the agents' lists of unsettled ones in step.
+///
+/// A task is listed as unsettled for one agent only, the *tested* one: the first to vote, or else the only one to have
+/// tried the task.
 pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce(&mut ReportedOutcomes)) {
     let before = world.scheduler.history(job, task).reports.tested_agent();
     amend_history(world, job, task, |history| edit(&mut history.reports));
@@ -95,13 +101,15 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
         return rows::finish_with_result(world, &ended, outcome, &[agent], Check::NotDue, adapters);
     }
 
-    // Without verification, all failures agree.
+    // Votes are compared by the digest of their outputs. An unverified job has none, so all of its failures agree.
     let product = world.jobs[id].product(task, &outcome.result, adapters).map_or(Digest::default(), |it| it.digest);
     let ended = interruptions::keep(world, ended);
     change(world, id, task, |reports| {
         reports.add(ended, OutcomeKind::Vote { has_succeeded, product }, outcome.duration)
     });
     let job = &world.jobs[id];
+    // Run the task again unless the votes so far already yield a verdict. In that case, or if the result only waits for
+    // its agent's earlier verdicts, the task becomes pending.
     if matches!(need, Need::Verifier) {
         if verdicts::decide_verdict(world, id, task).is_none() {
             let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::Probed };
@@ -113,9 +121,11 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
     world.scheduler.update(id, job, |work| work.await_verdict(job, task, agent));
 }
 
-/// Samples a success. The draw follows the result, so no agent can know which ones are checked.
+/// Decides whether a task's first result, a success in a verified job, has to be checked by another agent. The random
+/// draw is made after the result has arrived, so no agent can know which ones are checked.
 fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
+    // An agent is unproven if this is its first success in the job, or if its last check ended in disagreement.
     let is_unproven = world.scheduler.track_records_mut().update(id, agent, |record| match record.last_check {
         LastCheck::None => {
             record.last_check = LastCheck::Pending;
@@ -126,6 +136,7 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
     });
     let job = &world.jobs[id];
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
+    // A success is also checked if the program has run before on this task, as when it failed and was retried.
     let is_due = is_unproven
         || verifiers::must_be_confirmed(world, job, agent)
         || world.scheduler.history(id, task).reports.iter().any(|report| report.kind != OutcomeKind::NoResult)
@@ -133,7 +144,8 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
     if is_due { Need::Verifier } else { Need::Nothing }
 }
 
-/// Decides whether a failure is repeated, and if so deducts that from its agent's allowance.
+/// Decides whether a failure in an unverified job is rerun on another agent, and if so deducts that from the budget of
+/// `agent`.
 fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
     let job = &world.jobs[id];
@@ -143,6 +155,7 @@ fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId)
     if is_only_task || has_failed_elsewhere || verifiers::available(world, id, task).all(|(other, _)| other == agent) {
         return Need::Nothing;
     }
+    // An agent stands out if it is contradicted much more often than its peers. The budget then does not apply.
     let stands_out = world.scheduler.track_records().stands_out(id, agent, 0);
     world.scheduler.track_records_mut().update(id, agent, |record| {
         if stands_out || record.repeat_count < FIRST_REPEATS + record.task_count / TASKS_PER_REPEAT {

@@ -1,4 +1,8 @@
 //! What agents report about attempts that last: their phases, which drive metering, and batches that they cut short.
+//!
+//! An attempt goes through the phases assigned, fetching, building, running and delivering, in that order. A *batch* is
+//! several short tasks under one lease. An agent *shortens* it to give back the tasks that it has not started. A lease
+//! is *set aside* while its agent builds the job's software, and then reserves no CPU.
 
 use super::escrow::UNOBSERVED_TIME_MAX;
 use super::metering;
@@ -31,6 +35,7 @@ impl World {
         let is_newly_shortened = status.batch_size.is_some()
             && work.batch_of(lease.shard).count() > 1
             && attempts.observed(lease).is_none_or(|last_report| !last_report.is_shortened);
+        // Within one phase, progress is news only at intervals, and only if more bytes have been transferred.
         let has_progressed = attempts.observed(lease).is_some_and(|last_report| {
             let is_due = self.at >= self.cluster.time_of(last_report.at).after(PROGRESS_INTERVAL);
             let may_be_extended = match last_report.phase {
@@ -68,8 +73,10 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
     }
     let LeaseId { job: id, shard, .. } = status.lease;
     let earlier = world.scheduler.attempts().observed(status.lease);
+    // A phase never goes backwards, and a program cannot have run for longer than its lease has lasted.
     let phase = status.phase.max(world.scheduler.attempts().phase(status.lease));
     let leased_for = now.clocks().longest_since(grant.assigned_at);
+    // This is the current time on the lease clock, which pauses during outages of the hub.
     let at = world.cluster.deadline(now.at);
     let seen = Observed {
         agent,
@@ -87,10 +94,14 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
         built: earlier.map_or(DurationMs(0), |seen| seen.built_by(at)),
     };
     world.scheduler.attempts_mut().observe(status.lease, seen);
+    // Give the attempt the full time for its phase, however long the earlier phases took.
     world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
+    // The task has fetched what it needs from the hub, so it no longer counts as starting.
     if seen.phase >= Phase::Building {
         world.scheduler.end_start(agent, status.lease);
     }
+    // During a build, free the lease's CPU, and let one of the waiting tasks pay for the build. Once the task runs,
+    // record that its agent has all that the task needs.
     if seen.phase == Phase::Building {
         world.scheduler.set_aside(agent, status.lease, now.index);
         world.scheduler.account_for_build(agent, id, &world.jobs[id], leased_for.min(UNOBSERVED_TIME_MAX), at);

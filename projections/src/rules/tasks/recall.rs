@@ -1,4 +1,7 @@
 //! Running tasks again whose rows rest on a discredited agent.
+//!
+//! A *row* is a task's final outcome. An agent is discredited if, for example, it has been outvoted or removed as
+//! dishonest.
 
 use crate::collections::ShardSet;
 use crate::rules::base::recall::{is_recallable, mark_recalled, undo_progress};

@@ -1,4 +1,7 @@
 //! The results of tasks, which take effect as soon as they are accepted. A signature only settles their pay.
+//!
+//! A lease can cover a batch of tasks, whose result then has a *part* for each run of tasks with one outcome. A *row*
+//! is the record of a task's final outcome.
 
 use super::{metering, rows};
 use crate::adapter::{Adapters, TaskVerdict};
@@ -27,6 +30,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     let finished = rows::Finished::read(world, e, adapters).expect("only results of live leases are accepted");
     let end = mark_accepted(world, e, Outcome::AcceptedTasks);
     metering::bill_results(world, end, &finished.outcomes);
+    // A task that its agent's time limit has cut off must next go to an agent that stays longer.
     finished.note_outlasting(world, end);
     end_accepted_leases(world, e, end);
     // A state that was imported from format 2 can have a lease for the spot check of a task, which nothing awaits.

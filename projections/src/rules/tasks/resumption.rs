@@ -2,6 +2,9 @@
 //!
 //! The rules cannot read the records of ended attempts, so the planner finds the checkpoints. It first waits for those
 //! that tasks are saving because the earlier job has just been stopped.
+//!
+//! A *retry* here is a new job that continues an earlier one. An attempt is *interrupted* if the hub has ended its
+//! lease while its agent may still be running it.
 
 use super::interruptions;
 use crate::agents::{Agent, Lost};
@@ -19,9 +22,13 @@ const ANNOUNCEMENT_TIME: DurationMs = DurationMs(10_000);
 
 impl World {
     /// Returns the job that a retry resumes, if an agent may yet deliver a checkpoint of that job.
+    ///
+    /// The retry cannot be planned while this returns a job. It returns `None` once the retry has a plan, and while the
+    /// retry still waits for a dependency.
     pub fn awaited_checkpoints(&self, retry: JobId, now: Timestamp) -> Option<JobId> {
         let job = self.jobs.unfinished(retry).filter(|job| job.stages.is_empty() && job.awaited.is_empty())?;
         let earlier = job.resumed_dependency()?;
+        // An agent that has disconnected without notice gets a short time to return.
         let is_reconnecting = |lost: Lost| {
             lost.is_unannounced && now.0.abs_diff(self.cluster.time_of(lost.since).0) < ANNOUNCEMENT_TIME.0
         };
@@ -78,6 +85,7 @@ pub fn agent_joined(world: &mut World, e: &AgentJoined) {
 
 /// Checks a list of checkpoints that a retry takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
+    // The list belongs to the job's planning, so it is stale unless the job is due to be planned.
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
     ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;

@@ -2,6 +2,9 @@
 //!
 //! The rules cannot read rows, so the planner chooses the results and records them as ranges. The job then shares the
 //! rows and the blobs of the jobs that ran those tasks, and keeps them when those jobs are deleted.
+//!
+//! A *row* is the record of a task's final outcome, and is kept on disk. A job's *lineage* names the agents behind what
+//! it takes from earlier jobs.
 
 use crate::adapter::TaskAdapter;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -15,6 +18,7 @@ pub fn is_supported(adapter: &dyn TaskAdapter, reuse: Reuse) -> bool {
 
 /// Checks a list of results that a job takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
+    // The list belongs to the job's planning, so it is stale unless the job is due to be planned.
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
     ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;

@@ -1,6 +1,8 @@
-//! Earnings that an operator decides about: reviews of a task's time, and refunds.
+//! Earnings that an operator decides about: reviews of the time that a task has taken.
 //!
-//! A program can work harder on one agent, so a difference in time proves nothing, and no rule refunds it.
+//! A program can work harder on one machine, so a difference in time proves nothing, and no rule refunds it.
+//!
+//! A *review* freezes an agent's held earnings from one project until an operator has settled it.
 
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -25,6 +27,7 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
     if reports.is_empty() || world.is_unlimited(project) {
         return;
     }
+    // `copy_ran` is the shortest time, other than 0, that one of the agreeing agents has taken.
     let copies = reports.iter().filter(|report| report.is_vote() && agreeing.contains(&report.agent()));
     let Some(copy_ran) = copies.map(|report| report.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
     let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);

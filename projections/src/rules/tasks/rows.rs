@@ -1,4 +1,11 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
+//!
+//! A *row* is the record of a task's final outcome. Rows go to disk, through `world.batch.retired_changes`. One lease
+//! can cover a *batch* of short tasks, and its result then has a *part* for each run of tasks that ended alike.
+//!
+//! A *report* is how one agent says that its attempt has ended, and a *vote* is a report whose result can become the
+//! row. A task runs *in place* if it runs in the user's own folder, where it is not repeated unless the client allows
+//! retries.
 
 use super::{consequences, interruptions, outcomes, reviews, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
@@ -41,6 +48,8 @@ impl Finished {
         world.jobs[e.job].tasks()?;
         let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
         let work = world.scheduler.work(e.job)?;
+        // An agent's chain lists the results that it has delivered, in order. Results are decided in order of arrival,
+        // so those of `e` start at the oldest undecided one.
         let (_, position) = world.aggregation.chains().undecided().front()?;
         let mut finished = Finished { outcomes: Vec::new(), starts: Vec::new(), checkpoints: BTreeMap::new() };
         for UnsignedResult { lease, inline, .. } in
@@ -54,6 +63,7 @@ impl Finished {
                 tasks_left -= part.count;
                 part.count > 0
             });
+            // If the attempt has saved a checkpoint, find the upload of that blob.
             if let (Some(digest), Some(assigned)) = (parts[0].checkpoint, world.upload_grant(e.agent, *lease)) {
                 let (_, upload) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
                 finished.checkpoints.extend(upload.map(|upload| (lease.shard, upload)));
@@ -82,6 +92,8 @@ impl Finished {
         for ((mut lease, parts), start) in end.leases().zip(outcomes).zip(starts) {
             let count: u32 = parts.iter().map(|part| part.count).sum();
             let job = &world.jobs[end.job];
+            // Return the tasks that the result does not cover to the queue, and split up the batch so that each of the
+            // others can have its own outcome.
             world.scheduler.update(end.job, job, |work| {
                 work.shorten_batch(job, lease.shard, count, world.batch.index);
                 work.end_batch(job, lease.shard);
@@ -111,6 +123,7 @@ impl Finished {
             return self.run_again(world, agent, lease, start, part, reason);
         }
         let has_succeeded = part.verdict == TaskVerdict::Succeeded;
+        // The attempt's record gets this reason in case the task runs again for a check.
         let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::TaskFailed };
         let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
         let ended = ended_attempt(world, agent, lease, start, part, reason);
@@ -123,6 +136,10 @@ impl Finished {
     }
 
     /// Returns why a task has to run again, or `None` if this outcome could be final.
+    ///
+    /// `TaskVerdict::Refused` means that the hub did not store the task's outputs. That is final unless the job has
+    /// waited for its blob quota since the attempt began, or the outcome covers several tasks. Tasks that have failed
+    /// together run again one by one.
     fn reason_to_rerun(
         world: &World,
         lease: LeaseId,
@@ -146,6 +163,7 @@ impl Finished {
             TaskVerdict::OutOfMemory | TaskVerdict::Failed => RequeueReason::TaskFailed,
         };
         let work = world.scheduler.work(lease.job)?;
+        // Some reasons have a limit. A task that has a vote gets no more retries, because it is being checked instead.
         let is_allowed = match reason.ending().limit {
             limit @ AttemptLimit::Retries => {
                 let history = work.history(lease.shard);
@@ -160,6 +178,8 @@ impl Finished {
     }
 
     /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
+    ///
+    /// The memory doubles, up to the job's `max_memory_bytes`. A job without that option gets no more.
     fn with_more_memory(world: &World, lease: LeaseId) -> Option<Resources> {
         let mut demand = world.scheduler.work(lease.job)?.demand(&world.jobs[lease.job], lease.shard);
         let previous_bytes = demand.required.memory_bytes;
@@ -192,6 +212,8 @@ impl Finished {
         let others = Vec::from_iter(candidates(world, job, task).filter(|other| *other != agent));
         let is_only_large = is_large(agent) && !others.is_empty() && !others.into_iter().any(is_large);
         let reports = world.scheduler.history(job, task).reports.including_excused();
+        // If only this agent is large enough, its first report alone is not believed, or it could keep the task for
+        // itself.
         if is_only_large && matches!(reports, [only] if only.attempt_count == 1) {
             return;
         }
@@ -214,6 +236,8 @@ impl Finished {
         let LeaseId { job: id, attempt, .. } = first_lease;
         let rerun = Rerun { agent, attempt, reason, accepted: now.index };
         let is_shutting_down = world.agents[agent].session.is_none_or(|session| session.is_shutting_down);
+        // Decide what the ending says about the agent. `Retried` and `NoResult` can count against it if the task fares
+        // better elsewhere, and `Excused` cannot.
         let kind = match reason {
             RequeueReason::TaskFailed | RequeueReason::OutOfMemory => OutcomeKind::Retried,
             RequeueReason::Preempted if !is_shutting_down => OutcomeKind::NoResult,
@@ -262,6 +286,8 @@ fn ended_attempt(
 }
 
 /// Records the row and the usage of tasks whose program has run. `agreeing` has all agents with this result.
+///
+/// `check` says whether that result was confirmed, was due for a check that could not be made, or needed none.
 pub(super) fn finish_with_result(
     world: &mut World,
     ended: &EndedAttempt,
@@ -288,6 +314,8 @@ pub(super) fn finish_with_result(
         has_succeeded,
         ..failed_row(world, ended.agent, ended.lease, RowOutcome::Result(outcome.result.clone()))
     };
+    // The product is the part of a result that agents compare. Only a verified job has one, and such a job remembers
+    // each agent's rows in case it has to recall them.
     let product = world.jobs[id].product(task, &outcome.result, adapters);
     for agent in agreeing {
         world.scheduler.track_records_mut().update(id, *agent, |record| {
@@ -408,6 +436,7 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
     {
         let work = d.world.scheduler.work(job).expect("only unfinished jobs have tasks to run again");
         let (_, first) = work.reruns().next().expect("the job has a task to run again");
+        // One event requeues the first tasks that have the same agent, attempt, reason and cause.
         let alike = work.reruns().take(RERUNS_PER_BATCH_MAX).take_while(|(_, rerun)| *rerun == first);
         let shards = Runs::ascending(alike.map(|(task, _)| task));
         d.emit(ShardRequeued { job, shards, reason: first.reason, attempt: first.attempt });
@@ -422,6 +451,7 @@ pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
         Some(&ShardState::Pending(agent)) => (agent, world.jobs[e.job].updated),
         _ => panic!("only a task whose result calls for it runs again"),
     };
+    // Record the event that called for the rerun as the cause of this one, for explanations.
     world.batch.because(accepted);
     advance(world, e.job, Progress::Voided, e.shards.count());
     agent

@@ -15,6 +15,7 @@ const POINTER: &str = "/time_limit";
 
 /// Checks a job's new time limit, which must not be below that of any of its tasks.
 pub fn check(job: &Job, tasks: &Tasks, limit: DurationMs) -> Admitted {
+    // Tasks can have limits of their own. `largest_task` is the position in the stage of the one with the highest.
     let highest_of = |stage: &Stage| {
         let task = stage.needs.time_limit_s.as_ref().map_or(0, |limits| limits.largest_task());
         job.time_limit(stage.shards.first + task)
@@ -34,6 +35,7 @@ pub fn extend_leases(world: &mut World, id: JobId, limit: DurationMs) {
         let old = grant.shards.iter().filter_map(|task| job.time_limit(task)).min()?;
         Some((agent, grant.assigned, DurationMs(limit.0.saturating_sub(old.0))))
     });
+    // This is the current time on the lease clock, which pauses during outages of the hub.
     let now = world.cluster.deadline(world.at);
     for (agent, assigned, extra) in Vec::from_iter(extensions) {
         world.scheduler.extend_allowance(agent, assigned, extra, now);

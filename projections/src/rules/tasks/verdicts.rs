@@ -23,6 +23,10 @@
 //!
 //! A task gets at most three votes more than its quorum, because an erratic program would otherwise run on every agent.
 //! For the same reason, a job stops after three disputed tasks if none has been confirmed.
+//!
+//! A *report* is how an agent says that its attempt has ended, whether or not that is a vote. A task is *pending* while
+//! it waits for a verdict without running again, and the verdict gives it its *row*, the record of its final outcome.
+//! An *anchor* is an agent that the operator trusts.
 
 use super::{consequences, interruptions, rows, verifiers};
 use crate::adapter::Adapters;
@@ -51,9 +55,12 @@ fn agents_of(votes: &[&ReportedOutcome]) -> Vec<AgentId> {
 }
 
 /// Returns the verdict on a task, or `None` if it has to run again.
+///
+/// A verdict with no `agreeing` agents leaves the task undecided. A task without votes gets `None`.
 pub(super) fn decide_verdict(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSettled> {
     let job = &world.jobs[id];
     let vote_groups = verifiers::vote_groups(world, id, task);
+    // The groups are sorted by size, with the largest first.
     let leading = vote_groups.first()?;
     let undecided = TaskSettled { job: id, task, agreeing: Vec::new(), is_confirmed: false, outvoted: Vec::new() };
     let successes_outside = |group: &[&ReportedOutcome]| {
@@ -97,6 +104,8 @@ fn would_lose_most_agents(world: &World, (id, task): (JobId, ShardIndex), outvot
 }
 
 /// Returns whether a task can get another vote, or has to wait for an agent that could give one.
+///
+/// `needs_confirmation` says that the leading result may not stand unless another agent confirms it.
 fn can_ask_again(
     world: &World,
     (id, task): (JobId, ShardIndex),
@@ -116,6 +125,9 @@ fn can_ask_again(
     if verifiers::available(world, id, task).next().is_some() {
         return true;
     }
+    // No agent can vote now. Only a verified job waits for one, and only if the votes so far agree and the task has
+    // neither crashed an agent nor gone unanswered too often. The wait also needs a reason: the result must be
+    // confirmed, the job has checked nothing yet, or a pool could start a suitable machine.
     let demand = job.demand(task);
     let has_pool =
         world.pools_for(&demand).any(|pool| pool.is_live() && verifiers::welcomes(world, id, task, pool.provider));
@@ -151,7 +163,10 @@ fn is_pending(world: &World, job: JobId, task: ShardIndex) -> bool {
     world.scheduler.work(job).is_some_and(|work| matches!(work.state(task), ShardState::Pending(_)))
 }
 
-/// Settles an agent's oldest reports, as far as they wait for nobody.
+/// Settles or reruns the tasks on which an agent's report awaits a verdict, oldest first.
+///
+/// An agent is *believed* if the job is unverified and the agent is not contradicted much more often than its peers.
+/// Its pending failures then stand without a rerun, but only up to the first task that still awaits another agent.
 fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
     let is_believed =
         d.world.jobs[job].task_verification().is_none() && !d.world.scheduler.track_records().stands_out(job, agent, 0);
@@ -189,6 +204,7 @@ fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
         let attempt = last.ended.lease.attempt;
         d.emit(ShardRequeued { job, shards: Runs::one(task), reason, attempt });
     } else {
+        // The task is queued already. If it waits only for absent agents, look again when those waits end.
         for until in verifiers::available(&d.world, job, task).map_while(|(_, until)| until) {
             d.wake_at(until);
         }
@@ -212,9 +228,11 @@ fn stop_if_hopeless(d: &mut Decider<'_>, id: JobId, task: ShardIndex) {
 /// Gives a task the row that its verdict calls for.
 pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     let reports = world.scheduler.history(e.job, e.task).reports.clone();
+    // Record each report as a cause of this event, for explanations.
     for report in reports.iter() {
         world.batch.because(report.ended.recorded);
     }
+    // A queued task has no accepted result, so the job has yet to count it as finished. A pending one is counted.
     if !is_pending(world, e.job, e.task) {
         advance(world, e.job, Progress::Settled { were_started: true }, 1);
     }
@@ -223,6 +241,7 @@ pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     if world.jobs[e.job].task_verification().is_some() {
         consequences::of_comparison(world, e, is_disputed);
     }
+    // If no result stands, the task fails, and its row names the last agent that reported.
     let Some(winner) = e.agreeing.last().and_then(|agent| reports.of(*agent)) else {
         let last = reports.iter().next_back().expect("a settled task has a vote");
         let cause = if is_disputed { Abandonment::Disputed } else { Abandonment::Unconfirmed };

@@ -1,4 +1,9 @@
 //! Which agents may have a task's next attempt.
+//!
+//! A *verifier* is an agent that runs a task again to check another agent's outcome. A *report* is how an agent says
+//! that its attempt has ended, and a *vote* is a report with a result. Votes that agree form a *vote group*. A *voter*
+//! is an agent, or a provider whose agents count only once together. An *anchor* is an agent that the operator trusts.
+//! A *critical* job needs every result to be confirmed.
 
 use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
@@ -40,6 +45,9 @@ impl Voter {
 }
 
 /// Lets the agents of a job that has just been admitted confirm each other, if they all have one provider.
+///
+/// The providers are those of the connected agents and pools that could run the job or, if there are none yet, those
+/// that its project allows. A critical job always needs different providers.
 pub fn choose_independence(world: &mut World, id: JobId) {
     let job = &world.jobs[id];
     let demand = &*job.stages[0].demand;
@@ -72,6 +80,7 @@ pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> boo
 /// Returns the votes about a task, grouped by their result and with the largest groups first. Those of agents that
 /// have been discredited since do not count.
 pub fn vote_groups(world: &World, job: JobId, task: ShardIndex) -> Vec<Vec<&ReportedOutcome>> {
+    // `is_suspect` means that the agent is quarantined or removed.
     let is_credible = |agent| !world.verification.trust()[agent].is_suspect() && !world.jobs[job].has_outvoted(agent);
     let reports = world.scheduler.history(job, task).reports.iter();
     let mut vote_groups: Vec<Vec<&ReportedOutcome>> = Vec::new();
@@ -107,6 +116,8 @@ pub(super) fn has_given_up(job: &Job, report: &ReportedOutcome) -> bool {
 }
 
 /// Returns a test of whether an agent that meets a task's demand could give an opinion that counts.
+///
+/// Any agent will do while the task has no votes.
 fn can_verify(world: &World, job: JobId, task: ShardIndex) -> impl Fn(AgentId) -> bool {
     let reports = &world.scheduler.history(job, task).reports;
     let vote_groups = vote_groups(world, job, task);
@@ -118,19 +129,21 @@ fn can_verify(world: &World, job: JobId, task: ShardIndex) -> impl Fn(AgentId) -
     }
 }
 
-/// Returns the verifiers that a task can wait for. An absent one may come with the time at which that wait ends.
+/// Returns the agents that could verify a task, now or once they reconnect. An absent one may come with the time at
+/// which the task stops waiting for it.
 pub fn available(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     let job = &world.jobs[id];
     let workers = world.scheduler.workers();
     let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
     let demand = work.demand(job, task);
     let can_verify = can_verify(world, id, task);
+    // If the task may have crashed an agent, it goes only to agents whose own crash would prove that.
     let may_crash_test = crash_testers(world, id, task);
     let present = world.agents.iter().filter_map(move |(agent, record)| {
         if job.task_verification().is_some() {
             return availability(world, id, agent);
         }
-        // A failure is not worth a long wait, so it waits only for an agent whose leases do.
+        // A failure is not worth a long wait, so an absent agent counts only while it still holds leases.
         let is_reconnecting = record.session.is_none() && workers[agent].leases > 0;
         (record.accepts_work() || is_reconnecting).then_some((agent, None))
     });
@@ -146,8 +159,11 @@ pub(super) fn cpu_class(world: &World, agent: AgentId) -> &str {
     &world.agents[agent].capabilities.cpu_class
 }
 
-/// Returns the CPU classes to which a verified task is confined: that of its first success or, until then, those in
-/// which one could be confirmed. If they have no verifier, it returns none, so a rare class cannot avoid a check.
+/// Returns the CPU classes to which a verified task is confined, because results may differ between classes. An empty
+/// list means that any class will do.
+///
+/// The task stays in the class of its leading success or, until it has one, in the classes with enough agents to
+/// confirm a result. A class without a verifier is left out, so that a rare class cannot avoid a check.
 fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<&'w str> {
     let job = &world.jobs[id];
     let workers = world.scheduler.workers();
@@ -188,6 +204,7 @@ enum Health {
 }
 
 impl Health {
+    /// Rates an agent by its track record in a job.
     fn of(world: &World, job: JobId, agent: AgentId) -> Health {
         let records = world.scheduler.track_records();
         let grants = world.scheduler.leases().of(agent);
@@ -209,10 +226,12 @@ struct Rank {
 }
 
 impl Rank {
+    /// Ranks an agent as the verifier of a task. Lower is better, and the default rank is the best.
     fn of(world: &World, (id, task): (JobId, ShardIndex), agent: AgentId) -> Rank {
         let history = world.scheduler.history(id, task);
         let reports = &history.reports;
         let voter_of = |agent| Voter::of(world, &world.jobs[id], agent);
+        // An agent's health matters only if there is a failure to check.
         let health = match Health::of(world, id, agent) {
             _ if reports.iter().all(ReportedOutcome::is_success) => Health::Working,
             // Nothing is lost if another attempt ends without a result, so the task need not wait for a busy agent.
@@ -240,6 +259,7 @@ pub fn objections(
     let classes = if is_verified { required_classes(world, (id, task), demand) } else { Vec::new() };
     let has_class = move |agent| classes.is_empty() || classes.contains(&cpu_class(world, agent));
     let can_verify = can_verify(world, id, task);
+    // Finding the best rank takes a search of the agents, so it is done only if it is needed. Lower is better.
     let best_rank = LazyCell::new({
         let has_class = has_class.clone();
         move || {
@@ -252,6 +272,8 @@ pub fn objections(
         let rank = Rank::of(world, (id, task), agent);
         rank != Rank::default() && best_rank.is_some_and(|best| best < rank)
     };
+    // An agent with too many reports that await a verdict gets no new tasks, unless the job is unverified and has no
+    // other agent.
     let is_at_limit = move |agent| {
         let limit = UNSETTLED_PER_CPU_MAX * world.scheduler.workers()[agent].capacity.cpus as usize;
         world.scheduler.track_records().unsettled(id, agent).len() >= limit

@@ -1,4 +1,9 @@
 //! What it would mean for others if a job were served out of turn.
+//!
+//! The queue shares the agents fairly on three levels: between projects, between the users (*owners*) in a project, and
+//! between one user's jobs. On each level, the member with the lowest *virtual time* is served first. Being served
+//! advances that time by the work times `STRIDE`, divided by a weight: the project's own, 1 for a user, and 2 to the
+//! power of the priority for a job.
 
 use super::{Part, Passed, Progress, Queue, Room, STRIDE, Search, Shape};
 use forge_event::JobId;
@@ -20,6 +25,9 @@ impl Queue {
     }
 
     /// Returns by how much work, in micro-credits, a job is ahead of a competitor at the level at which they compete.
+    ///
+    /// A job is ahead if it has been served more than the competitor, and the result is 0 otherwise. `project_weight`
+    /// is the weight of the project of `job`.
     pub fn lead(&self, job: JobId, competitor: JobId, project_weight: u16) -> u128 {
         let [own, other] = [job, competitor].map(|id| self.jobs.get(&id).expect("the job is admitted"));
         // Each branch undoes the scaling that `charge` applies at its level.

@@ -1,4 +1,9 @@
 //! Questions about a job's shards. Nothing here changes a state.
+//!
+//! An *untouched* shard has had no attempt, and a *retry* is a requeued shard that is ready for its next one. A *part*
+//! is a group of waiting shards that is one entry in the queue: the job's untouched shards, or retries with the same
+//! requirements. The *index* is `JobWork::waiting`. It sorts the shards that have to run again by what they are waiting
+//! for: first a requeue, then the end of a backoff, and then an agent.
 
 use super::{Awaited, JobWork, Race, Rerun, ShardState, Untouched, Wait};
 use crate::collections::ShardSet;
@@ -136,6 +141,7 @@ impl JobWork {
         let never = Elapsed(u64::MAX);
         let first = part_after(Awaited::Time(never));
         let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
+        // A job with too many requeued shards starts no untouched ones, which bounds the number of its records.
         let untouched = if self.is_backlogged() { None } else { self.untouched.first() };
         retries.chain(untouched.map(|first| (Part::Untouched, first)))
     }

@@ -1,4 +1,8 @@
 //! What the current batch has learned about agents, from which it changes their trust levels and holdback.
+//!
+//! These *notes* last for one batch. An agent's *holdback* is its earnings that have not been released yet. A *probe*
+//! is a shard that an agent has failed, and that blames the agent if it succeeds elsewhere. An *arrival* is the
+//! connection of an agent whose provider is suspended.
 
 use super::{Trust, TrustLevelChange};
 use crate::cluster::Now;
@@ -81,6 +85,8 @@ impl Trust {
         let request =
             notes.requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
         let last_dispute = || checks.last_dispute(agent);
+        // The cause is the note that matches `reason`: an operator's request, a probe or an arrival. Otherwise it is
+        // the batch's last event that bears on trust, or else the latest result in one of the agent's open disputes.
         let cause = if let Some((request_event, _)) = request {
             Some(*request_event)
         } else if let Some((failure_event, failing_reason)) = notes.failing.get(&agent)
@@ -94,6 +100,7 @@ impl Trust {
         } else {
             notes.last_evidence.or_else(|| last_dispute().map(|disputed| disputed.received))
         };
+        // The evidence is the event and the shard that show a wrong result, if the reason rests on one.
         let evidence = match reason {
             TrustReason::Suspended if notes.arrivals.contains_key(&agent) => None,
             TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => notes.proof,

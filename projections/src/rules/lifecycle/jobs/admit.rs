@@ -1,6 +1,11 @@
 //! Admission of jobs, of changes to them, and of their effects.
 //!
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
+//!
+//! An *effect* is work that runs outside the rules and reports back with a fact, such as planning a stage or *reducing*
+//! a job to its result document. Each start of an effect is a numbered *try*. A job's *demand* is what its shards
+//! require of an agent, and an *accumulator* is the running aggregate of a stage's results. An *open* job accepts
+//! further tasks. A *retired* job has finished and left the state. `by` is the origin of a client's request.
 
 use crate::adapter::{Adapter, Adapters, Reproducibility};
 use crate::jobs::{Job, ProjectLoad};
@@ -93,11 +98,13 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         check_quotas(world, e.project, execution::accumulator_bytes_expected(adapter, &e.spec))?;
     }
     let demand = world.demand_of(e, adapter);
+    // A job that runs in place uses a user's own folder and environment, so only that user may submit it.
     require_self(world, by, demand.in_place().map(|folder| folder.user))?;
     check_schedulable(world, &demand, e.allow_wait)
 }
 
-/// Checks that a spec is valid and in canonical form, and refers to exactly these `inputs`.
+/// Checks that a spec is valid and in canonical form, and refers to exactly these `inputs`. `shard_cells` is the size
+/// of a shard in cells, if the client has chosen one.
 fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
     ensure(spec.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too_large_inline", "the spec exceeds 64 KiB")
@@ -136,6 +143,8 @@ fn check_limit(limit: JobLimit, amount: u128) -> Admitted {
 }
 
 /// Checks that a job has not already exceeded a new limit.
+///
+/// `amount` is the new limit, in credits or in milliseconds, and `at` is the current time.
 fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -> Admitted {
     let detail = match limit {
         // Compare the new limit with the charges as well as with the reservation, because the reservation no longer
@@ -215,6 +224,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     if e.allow_wait && execution::may_wait_for_verifiers(adapter) {
         return Ok(());
     }
+    // Results that match only between identical builds of the software cannot be put to a quorum.
     let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Quorum { .. })), || {
         Rejection::out_of_range(
@@ -222,6 +232,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             "results of this kind can differ between honest agents; use `standard`, `redundant` or `critical`",
         )
     })?;
+    // Count the providers whose connected agents or live pools could run the job, if the mode needs a certain number.
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
     let mut providers = BTreeSet::new();
     let demand = world.demand_of(e, adapter);
@@ -262,7 +273,8 @@ pub fn check_job_count(world: &World, id: ProjectId, user: Option<UserId>) -> Ad
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
 
-    // A backlog stops only those users who have many unfinished jobs themselves.
+    // A backlog stops only those users who have many unfinished jobs themselves. `remaining_count` counts shards, and
+    // the other two counts are of jobs.
     let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
     let newest_first = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
     let mut own_unfinished =
@@ -305,6 +317,7 @@ fn check_quotas(world: &World, id: ProjectId, accumulator_bytes: u64) -> Admitte
         ));
     }
     let quota = project.accumulator_bytes_max();
+    // Count the memory of funded stages, and what the jobs that are waiting to be admitted are expected to need.
     let in_use = load.accumulator_bytes + load.expected_accumulator_bytes;
     let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
     if accumulator_bytes > quota {
@@ -327,6 +340,7 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
     let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
     ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
     let Some(job) = world.jobs.get(e.job) else {
+        // A job that is not in the state may have retired, and then only its name and labels can change.
         ensure(world.jobs.may_be_retired(e.job) && e.changes.iter().all(JobChange::is_descriptive), missing)?;
         return check_description(&[], &e.changes);
     };
@@ -387,6 +401,8 @@ pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
 /// Returns the job of an effect, if this try of the effect may deliver its outcome.
 fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Job, Rejection> {
     let job = world.jobs.get(effect.job()).ok_or(Rejection::EffectNotCurrent(effect))?;
+    // Most outcomes count only from the try that `effect.started` has recorded, which fences off earlier tries. Where
+    // that is not needed, it is enough that the try is due.
     let current = if job.needs_start_of(effect) {
         job.running.map(|running| (running.effect, running.try_number))
     } else {
@@ -406,6 +422,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     };
     ensure(is_bounded, || Rejection::internal("the diagnostic is too long"))?;
     match e.effect {
+        // Any node checks the blobs of results as they arrive, so this effect has no recorded start to compare with.
         EffectId::Check { job } => world.jobs.unfinished(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
         _ => running_effect(world, e.effect, e.try_number).map(drop),
     }
@@ -414,6 +431,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
 /// Checks that a plan comes from the job's running effect and is within the limits.
 pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let job = running_effect(world, EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
+    // Discarded stages do not count towards `STAGES_MAX`, but they do use up stage numbers.
     ensure(job.valid_stages().count() < STAGES_MAX && e.stage < u16::MAX - 1, || {
         Rejection::internal("the job has too many stages")
     })?;
@@ -428,6 +446,8 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
 }
 
 /// Checks that a result document comes from the job's running effect and is well-formed.
+///
+/// The document is either inline in the event, or stored as a blob and then optionally accompanied by a summary.
 pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
     let job = running_effect(world, EffectId::Reduce { job: e.job }, e.try_number)?;
     if e.document.is_some() {

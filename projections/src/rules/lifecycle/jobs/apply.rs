@@ -1,4 +1,11 @@
 //! How the events of a job's life cycle affect the subsystems.
+//!
+//! Calls to `execution` do what differs between built-in kinds and tasks. `world.batch.because(x)` records event `x` as
+//! a cause of the current event, for explanations.
+//!
+//! An *open* job accepts further tasks, and a *retired* job has finished and left the state. A job's *valid* stages are
+//! those that have not been discarded. A result is *unchecked* unless a spot check has confirmed it, and an *anchor* is
+//! an agent that the operator trusts.
 
 use super::funding;
 use crate::adapter::{Adapters, Plan, Reliance};
@@ -18,6 +25,7 @@ use forge_event::{
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
     let price_version = world.ledger.prices().map_or(0, |table| table.version);
+    // For each input, the name that its blob has now, if it has one.
     let input_names =
         e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
     world.jobs.submit(e, input_names, by.copied().unwrap_or_default(), adapter, price_version, world.now());
@@ -31,6 +39,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
 /// Applies a client's changes to a job, which may have retired.
 pub fn changed(world: &mut World, e: &JobChanged) {
     let Some(job) = world.jobs.get(e.job) else {
+        // The job has retired, so each node applies the change to its own record on disk.
         let relabelling =
             Relabelling { job: e.job, changes: e.changes[..].into(), index: world.batch.index, at: world.at };
         return world.batch.retired_changes.push(RetiredChange::Relabel(relabelling));
@@ -61,6 +70,8 @@ pub fn effect_failed(world: &mut World, e: &EffectFailed) {
 }
 
 /// Adds a planned stage to its job.
+///
+/// The stage then waits for funding, and none of its shards is queued yet.
 pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let job = &world.jobs[e.job];
     let adapter = job.adapter(adapters);
@@ -69,7 +80,9 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let plan = Plan { shard_count: e.shards.count(), body: e.plan_body.clone(), last: e.last };
     let shard_cost_ns = adapter.shard_cost_ns(spec, &plan);
     let mut demand = world.demand_of(&job.submitted, adapter);
+    // If the job is pinned to certain builds of its software, the stage's agents need those builds too.
     demand.required.software.extend_from_slice(job.builds());
+    // How much the job relies on each of the stage's results, which determines how they are verified.
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
@@ -95,7 +108,9 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     };
     world.ledger.add_stage((e.job, e.stage), adapter.shard_costs(spec, &plan));
     world.jobs.add_stage(e.job, stage);
+    // Planning has read the manifest that lists the job's further inputs, if it has one.
     world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
+    // Forget which shards were recalled and run again before this plan.
     world.verification.recalls_mut().clear_shards(e.job);
     // The job may now be first in its project's queue for credits.
     funding::refresh(world, project);
@@ -123,9 +138,12 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
 }
 
 /// Finishes a job that has succeeded.
+///
+/// It also records how many providers have contributed, and whether a result that needed confirmation lacks it.
 pub fn succeeded(world: &mut World, e: &JobSucceeded) {
     let job = &world.jobs[e.job];
     let accumulators = world.aggregation.accumulators();
+    // The agents behind tasks are in the scheduler's records, and those of a built-in kind are in the accumulators.
     let machines = world.scheduler.track_records().contributors(e.job);
     let mut providers: BTreeSet<ProviderId> = machines.map(|agent| world.agents[agent].provider).collect();
     let mut is_unconfirmed = false;
@@ -163,12 +181,14 @@ pub fn failed(world: &mut World, e: &JobFailed) {
         | Failure::AccumulatorQuota { .. } => world.jobs[e.job].stages.last().map(|stage| stage.planned),
         _ => attempt_end,
     });
+    // Without another cause, name the job's submission, whose event index is the job's ID.
     world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
     finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));
 }
 
 /// Finishes a job that was cancelled.
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
+    // A job is an orphan if its owner has been removed. `removal` is then the event that did so.
     let removal = world.tenants.users_mut().remove_orphan(e.job);
     let request = world.jobs.cancel_requests().iter().find(|(_, request)| request.job == e.job);
     // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
@@ -181,6 +201,7 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
     world.tenants.users_mut().remove_orphan(id);
+    // A job that has succeeded keeps the summary of its spot checks until it retires.
     if error.is_some() {
         world.verification.remove_job(id);
     }
@@ -188,6 +209,8 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     execution::job_finished(world, id);
     world.ledger.remove_job(id);
     world.scheduler.remove_job(id);
+    // Offline agents that were kept for this job can now be forgotten, and the project's other jobs may have room to
+    // start shards or to be funded.
     agents::job_finished(world, id);
     enforce_shard_quota(world, project);
     funding::refresh(world, project);

@@ -1,4 +1,8 @@
 //! Decisions that admit jobs and finish them.
+//!
+//! A job is *admitted* when its first stage is *funded*, which reserves credits in the job's *escrow*.
+//! `execution::reservation` returns the credits to reserve for the current stage, or why that is not possible now. A
+//! job has been *reduced* once it has its result document.
 
 use crate::rules::base::decider::Decider;
 use crate::rules::base::funding::may_wait;
@@ -18,8 +22,8 @@ pub fn successes(d: &mut Decider<'_>) {
         let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };
-        // A job that requires every result to be confirmed fails if some confirmations by a discredited agent could not
-        // be repeated.
+        // A critical job requires every result to be confirmed. It fails if some checks were missed, because
+        // confirmations by a discredited agent could not be repeated.
         if job.is_critical() && d.world.verification.of_job(id).missed_count > 0 {
             fail(d, id, Failure::Unconfirmed);
             continue;
@@ -28,6 +32,7 @@ pub fn successes(d: &mut Decider<'_>) {
         let structural = job.shard_count.saturating_sub(execution::confirmed_count(&d.world, id));
         let digest = result.digest;
         let bytes = result.bytes;
+        // This digest covers the events that accepted the job's results or took them back.
         let evidence = job.evidence;
         d.emit(JobSucceeded { job: id, digest, bytes, structural, evidence });
         release_escrow(d, id);
@@ -88,6 +93,7 @@ pub fn admissions(d: &mut Decider<'_>) {
 
 /// Funds the waiting stages that their projects can now afford, and fails those that may wait no longer.
 pub fn fund_waiting(d: &mut Decider<'_>) {
+    // A project is listed as fundable if its first waiting job can now be funded, or has nothing left to wait for.
     while let Some(project) = d.world.jobs.first_fundable_project()
         && !d.is_full()
     {

@@ -1,4 +1,7 @@
 //! Jobs that run after others: which dependencies are admitted, and how a failure reaches the jobs that wait for it.
+//!
+//! A job lists its dependencies in `after`. A dependency can name a `folder` in which the job's tasks get that
+//! dependency's outputs. A *retired* job has finished and left the state.
 
 use crate::adapter::Adapter;
 use crate::jobs::{Job, JobState};
@@ -30,14 +33,17 @@ const DEPENDENCY_BYTES: usize = 16;
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
     let id = dependency.job;
     let pointer = format!("/after/{position}/job");
+    // Another project's job and a deleted job are treated as if they did not exist.
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.jobs.deleted().contains_key(&id));
     if let Some(job) = job {
+        // Reject an imported recheck, which has results for only some of its tasks.
         require_ordinary(id, job, "depend on the job")?;
     }
     let reject = |code: &str, detail, remedy| {
         Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))
     };
     match job.map(|job| job.state) {
+        // The submitting node has seen that the job belongs to the project and has ended as required.
         None if dependency.is_met && world.jobs.may_be_retired(id) => Ok(()),
         None => reject("unknown_job", format!("job {id} does not exist in this project"), Remedy::FindJob),
         Some(state @ (JobState::Failed | JobState::Cancelled)) if !dependency.accepts_failure => {

@@ -2,6 +2,9 @@
 //!
 //! Jobs are funded in order. The functions here keep track of whether the first job in each queue can be funded now, so
 //! that deciding a batch never has to search for one.
+//!
+//! A running job is *starved* if it has tasks to start but its *escrow*, the credits that are reserved for it, does not
+//! cover the next one.
 
 use crate::jobs::Fundability;
 use crate::rules::base::funding::{CreditWait, may_wait};
@@ -16,7 +19,8 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     let Some(job) = world.jobs.first_unfunded(project) else {
         return world.jobs.set_fundability(project, Fundability::NotNow);
     };
-    // A stage that has nothing left to wait for is due too, and fails. Metering decides that for a starved job.
+    // The job is due for a decision if its credits can be reserved. It is also due if it may not wait, and then fails.
+    // For a starved job, the rules that meter tasks decide that instead.
     let is_due = match execution::reservation(world, job) {
         Ok(_) => true,
         Err(failure) => !world.jobs[job].is_starved() && !may_wait(world, job, &failure),
@@ -25,6 +29,7 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     if world.jobs[job].is_starved() {
         world.jobs.request_escrow_review(job);
     }
+    // A daily limit starts afresh at midnight, so such a project has to be looked at again then.
     let fundability = if is_due {
         Fundability::Now
     } else if world.tenants[project].quota.credits_per_day.is_some() {

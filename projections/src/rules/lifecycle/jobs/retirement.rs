@@ -1,4 +1,7 @@
 //! Retirement: a finished job leaves the state, so that memory follows live work rather than history.
+//!
+//! Each node keeps the job's record on disk instead, and updates those records from the batch's `retired_changes`.
+//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
@@ -45,6 +48,7 @@ pub fn retire_due(d: &mut Decider<'_>) {
 
 /// Removes a settled job from the state, and hands its record to the projection of retired jobs unless it was deleted.
 pub fn retired(world: &mut World, id: JobId) {
+    // The event that deleted the job, if it has been deleted.
     let deletion = world.jobs.deleted().get(&id).copied();
     let job = world.jobs.retire(id);
     let checks = world.verification.of_job(id);

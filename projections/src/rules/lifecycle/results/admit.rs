@@ -1,4 +1,8 @@
 //! Admission of what agents report: results, signatures, failures and logs.
+//!
+//! An agent's *chain* is the hash chain of all results that it has delivered, in which each result has a *position*.
+//! The agent signs the chain to cover all results up to a position. An agent's `epoch` numbers its sessions, so that
+//! messages from an earlier session are rejected.
 
 use crate::aggregation::UNSIGNED_COUNT_MAX;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -23,6 +27,8 @@ pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     ensure(chain.unsigned_count() + count <= UNSIGNED_COUNT_MAX, || Rejection::TooManyUnsigned {
         limit: UNSIGNED_COUNT_MAX,
     })?;
+    // `e.shards` is a list of ascending ranges. Each entry of `e.results` is one result that the next `count` shards
+    // all have.
     let is_valid = e.shards.0.last().is_some_and(|run| u64::from(run.last) < shard_count)
         && e.results.iter().all(|run| run.count > 0)
         && e.results.iter().map(|run| u64::from(run.count)).sum::<u64>() == count;
@@ -43,6 +49,7 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
     let first_role = roles.next().flatten();
+    // A finished job with tasks accepts no failure reports, because the hub has to revoke its leases itself.
     let is_accepted = world.jobs.get(e.job).is_none_or(execution::accepts_failure_reports);
     ensure(first_role.is_some() && is_accepted && roles.all(|role| role == first_role), || {
         Rejection::internal("a failure must refer to live leases of the agent that have the same role")

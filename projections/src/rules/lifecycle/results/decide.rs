@@ -1,4 +1,8 @@
 //! Decisions about results: accepting, rejecting and voiding them.
+//!
+//! Each delivered result waits in its agent's *chain*, at a numbered *position*, until the agent signs it. An accepted
+//! result is paid for at once, by a transfer that is called its *accrual*. If the signature does not arrive in time,
+//! the result is *voided*.
 
 use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, UnsignedResult};
@@ -32,6 +36,7 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
             Ok(class) => d.emit(ResultAccepted { job, agent, attempt, shards, class }),
             Err(code) => {
                 d.emit(ResultRejected { job, agent, attempt, shards, code });
+                // Rejecting an invalid result ends its lease, so its shard has to be requeued.
                 requeue_ended_leases(d);
             }
         }
@@ -40,6 +45,9 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
 
 /// Returns the class in which a result is accepted, or why it is rejected. It counts only while its agent holds the
 /// lease.
+///
+/// The class is `Structural` for ordinary work, and `Recomputed` for the answer to a spot check. The `match` is on
+/// `None` if the agent does not hold the lease, and otherwise on whether the lease is for ordinary work.
 fn judge(
     world: &World,
     agent: AgentId,
@@ -54,8 +62,9 @@ fn judge(
         // earlier in this batch, and the lease has yet to be revoked.
         None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
         None => Err(ResultRejection::NoLease),
-        // The lease is about to be revoked.
+        // The agent has lost a dispute about one of the job's tasks, so the lease is about to be revoked.
         Some(_) if job.has_outvoted(agent) => Err(ResultRejection::NoLease),
+        // Each bit stands for a structural check that the result has failed on arrival.
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
         Some(_) if execution::exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
         Some(true) => Ok(Class::Structural),
@@ -66,8 +75,10 @@ fn judge(
 
 /// Voids accepted results that their agents did not sign in time, and reverses their payment.
 pub fn void_unsigned(d: &mut Decider<'_>) {
+    // The current time on the lease clock, which stops during outages of the hub.
     let now = d.world.cluster.deadline(d.world.at);
     loop {
+        // Take the agent whose signature is due first. Voiding its overdue results moves it back or off the list.
         let Some((deadline, agent)) = d.world.aggregation.chains().deadlines().next() else { return };
         if deadline > now || d.is_full() {
             return;
@@ -92,6 +103,7 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
                     None,
                 );
             }
+            // Each `credit.voided` event reverses part of one accrual.
             let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
             for (shard, accrual) in accruals {
                 by_accrual.entry(accrual).or_default().push(shard);

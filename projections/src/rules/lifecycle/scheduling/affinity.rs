@@ -2,6 +2,10 @@
 //!
 //! In strict fair-share order, CPUs would change hands after almost every task, and each time a worker would have to
 //! load its model again. The job is charged as usual and its lead is bounded, so shares still even out over time.
+//!
+//! A *warm worker* is a process that an agent keeps running between a job's tasks. A job's *lead* is how much more work
+//! than a competitor it has been charged for in the fair-share queue. *Untouched* shards are waiting for their first
+//! attempt, and a *shape* is what a shard requires of an agent, apart from the amounts of resources.
 
 use crate::demand::Sharing;
 use crate::jobs::Job;
@@ -62,6 +66,7 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     let mut room = Room::default();
     room.add(capacity);
     let shapes = queue.shapes().referenced().filter(|shape| workers.meets(agent, &queue.shapes()[*shape]));
+    // For each shape that the agent can run, take the first job in line of that project, and of that owner.
     let mut siblings = shapes.flat_map(|shape| queue.first_siblings(job, shape, &room)).flatten();
     siblings.all(|sibling| may_overtake(world, agent, job, sibling))
 }
@@ -80,6 +85,8 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) 
     let own_cpus = job.running_count() / leases_per_cpu(job);
     let competitor_cpus = competitor.running_count().div_ceil(leases_per_cpu(competitor));
 
+    // Convert `LEAD_MS_MAX` to the unit of the lead, which is credits: a task is charged once for each CPU that it
+    // keeps from other work, and the limit is the charge for as many tasks as typically take that long.
     let blocked_cpus = world.scheduler.workers()[agent].cpus_blocked_by(&job.stages[0].demand);
     let charge_per_task = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
     let lead_max = charge_per_task * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));

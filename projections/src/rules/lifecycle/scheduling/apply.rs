@@ -1,4 +1,9 @@
 //! How events about leases affect the subsystems.
+//!
+//! Calls to `execution` do what differs between built-in kinds and tasks. `world.batch.because(x)` records event `x` as
+//! a cause of the current event, for explanations. A *race* is several attempts at one shard that run at the same time,
+//! of which the first result wins. A lease is *withdrawn* if the project or the agent's owner no longer consents to its
+//! task.
 
 use super::moves;
 use crate::jobs::Progress;
@@ -34,12 +39,16 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
         u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
     world.scheduler.charge(e.job, fair_share_charge, world.tenants[job.project()].weight);
     let note_cause = |available: EventIndex| world.batch.because(available.max(freed_by));
+    // `is_first` says whether these are the first attempts at their shards.
     let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, note_cause);
     execution::after_assignment(world, e, freed_by);
     advance(world, e.job, Progress::Leased { is_first }, count);
 }
 
 /// Ends leases without a result, which are all for work or all for spot checks, and arranges for their retry.
+///
+/// `reported` is the agent's own account of the failure, if it has sent one. The shards are only noted for a retry
+/// here, and a later `shard.requeued` decision puts them back into the queue.
 pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
     let now = world.now();
     let LeaseEnd { job, shards, .. } = end;
@@ -47,6 +56,7 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     let is_withdrawn = withdrawal(world, end).is_some();
     execution::leases_ending(world, end, reason, reported.as_ref());
     let is_failure = reason.is_failure() && !is_withdrawn;
+    // The scheduler calls this with each `shard.assigned` event that granted some of the leases.
     let note_assignment_as_cause = |assigned| {
         if reason == RequeueReason::Expired {
             world.batch.because(assigned);
@@ -56,6 +66,7 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     world.scheduler.fail(end, failure, &world.jobs[job], &world.cluster, note_assignment_as_cause);
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
     execution::leases_ended(world, end);
+    // With these leases gone, the job may start or stop waiting for credits, or may be ready to retire.
     funding::refresh_escrow(world, job);
     retirement::refresh(world, job);
 }
@@ -81,6 +92,7 @@ pub fn expired(world: &mut World, e: &LeaseExpired) {
 pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    // Find the event that led to the revocation, and the reason under which the attempt ends.
     let (cause, reason) = match e.reason {
         // No competing attempt has won. Instead, this attempt was preempted while another attempt at the same task is
         // still running, and that one carries on.
@@ -117,14 +129,17 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let text = world.scheduler.take_attempt_log(e).unwrap_or_default();
     let now = world.now();
+    // If the hub had asked for the task back in order to move it, this is the agent that it moves to.
     let move_target = moves::confirmed_target(world, e);
     let reason = match e.code {
         _ if move_target.is_some() => RequeueReason::Moved,
+        // The agent has run short of a resource, so the scheduler limits its leases for a while.
         code if code.shortage().is_some() => world.scheduler.note_shortage(e, now),
         _ => execution::excuse_failure(world, e).unwrap_or(RequeueReason::Failed),
     };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    // Find the leases that were waiting for their agent to build the job's software, while they are still live.
     let set_aside_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
     execution::bill_interrupted(world, end, Interruption::Reported(e.code));
     end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
@@ -138,6 +153,8 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 
 /// Puts shards back into the queue after an attempt.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
+    // Find the agent of the attempt. Either the attempt had an accepted result, which is taken back because it was not
+    // signed in time or its task has to run again, or its lease has ended without a result earlier in this batch.
     let agent = if e.reason == RequeueReason::Voided || e.reason.follows_result() {
         execution::withdraw_results(world, e)
     } else {
@@ -147,6 +164,7 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
         ended.agent
     };
     let now = world.now();
+    // `metadata.cause` is the latest of the causes that have been recorded for this event.
     world.scheduler.requeue(&world.jobs[e.job], e, agent, world.batch.metadata.cause, now);
     execution::requeued(world, e, agent);
 }

@@ -1,4 +1,12 @@
 //! Choosing an agent for a shard, and leasing the shard to it.
+//!
+//! A shard's *demand* is what it requires of an agent. An agent's *room* is the number of such shards that it can be
+//! given now. An agent *stays for* some time unless it has announced that it will shut down sooner. A *withheld* agent
+//! is being kept free for a shard that does not fit yet.
+//!
+//! An *anchor* is an agent that the operator trusts. A *decisive* result determines later stages or is its stage's only
+//! one, so it has to come from an anchor or be confirmed. In a *critical* job, even an anchor's result has to be
+//! confirmed.
 
 use super::objections;
 use crate::demand::Demand;
@@ -63,6 +71,7 @@ pub(super) fn place(
     };
 
     let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
+    // Only tasks have a time limit. The first arm applies if the best agent would leave before that limit.
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => {
             best_that_stays_for(limit).or_else(|| best_that_stays_for(job.task_times().typical())).unwrap_or(best)
@@ -88,6 +97,9 @@ pub(super) fn place(
 }
 
 /// Like [`place`], but considers only a task's preferred agent, if that will stay long enough.
+///
+/// The preferred agent is one that has built the job's software for the task, or to which the task is moving. Returns
+/// that agent and its room, or `None` if there is no such agent or it cannot take the task now.
 pub(super) fn place_with_preferred_agent(
     d: &Decider<'_>,
     (id, task): (JobId, ShardIndex),

@@ -3,6 +3,9 @@
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
 //! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance
 //! first.
+//!
+//! A shard is *suspect* once it may have crashed an agent. Its `setbacks` record where its earlier attempts went wrong,
+//! including the attempts that were *lost*, which means revoked because their agent had disconnected.
 
 use super::apply::end_without_result;
 use crate::rules::base::candidates::crash_testers;
@@ -30,7 +33,8 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             let end = LeaseEnd { agent, job, attempt, shards: &Runs::one(shard), freed_by: index };
             end_without_result(world, end, RequeueReason::Crashed, None);
         } else if was_revoked {
-            // The lease was revoked when the agent was lost. That loss has now turned out to be a crash.
+            // The lease was revoked when the agent was lost. That loss has now turned out to be a crash. A task runs in
+            // a sandbox, so its first crash is more likely a reboot, and does not make it suspect.
             let is_sandboxed = world.jobs[job].has_tasks();
             amend_history(world, job, shard, |history| {
                 history.setbacks.forget_loss(agent, attempt);

@@ -2,6 +2,9 @@
 //!
 //! Only a task's agent knows whether it has started, because its last report may be out of date. The hub therefore asks
 //! for the task and leaves its lease alone. The agent either hands it back, or goes on to report it as running.
+//!
+//! A task's *holder* is the agent that has its lease, and the *target* is the agent that it would move to. A shard's
+//! *demand* is what it requires of an agent.
 
 use super::assign::place;
 use crate::demand::Demand;
@@ -85,14 +88,17 @@ fn better_agent(
     let work = scheduler.work(id)?;
     let grant = scheduler.leases().find(holder, lease)?;
     let history = work.history(shard);
+    // Leave the task where it is if its job gets no new leases, the attempt is a check, a move is already requested or
+    // the task has moved too often, other attempts are racing it, or it needs an agent to itself.
+    // A disconnected agent cannot answer.
+    let is_disconnected = d.world.agents[holder].session.is_none();
     if work.is_paused
-|| !grant.role.is_work()
+        || !grant.role.is_work()
         || scheduler.attempts().move_target(lease).is_some()
         || history.has_reached(AttemptLimit::Moves)
         || work.race(shard).is_some()
         || history.runs_alone()
-        // A disconnected agent cannot answer.
-        || d.world.agents[holder].session.is_none()
+        || is_disconnected
         || outages::may_have_held_up(d, grant)
     {
         return None;
@@ -110,6 +116,8 @@ fn better_agent(
             && !history.setbacks.failed_by.contains(&agent)
     };
     let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
+        // The search above also excluded agents for reasons that apply only to this task, so search again without those
+        // before giving up on the whole demand.
         let any_idle = place(d, (id, shard), &demand, |agent| has_idle_room(d, agent, &demand));
         if any_idle.is_none() {
             unplaceable.insert(key);

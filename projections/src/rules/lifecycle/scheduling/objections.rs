@@ -1,4 +1,6 @@
 //! Why an agent that meets a shard's demand may still not have it. The scheduler and `explain` both ask here.
+//!
+//! A shard's *demand* is what it requires of an agent, and an *untouched* shard is waiting for its first attempt.
 
 use crate::demand::Demand;
 use crate::rules::base::candidates::{Objection, crash_testers};
@@ -29,6 +31,8 @@ pub(super) fn of_job(
 }
 
 /// Finds the objections that follow from a requeued shard's history. An untouched shard has none.
+///
+/// The returned function gives the first objection to an agent, or `None` if there is none.
 pub(super) fn of_retry(
     world: &World,
     (id, shard): (JobId, ShardIndex),
@@ -39,10 +43,13 @@ pub(super) fn of_retry(
     let history = work.history(shard);
     let setbacks = &history.setbacks;
     let wait = work.wait(shard);
+    // If the shard is suspected of crashing agents, it may go only to an agent whose crash would count as evidence.
     let may_test_crash = crash_testers(world, id, shard);
     let is_stalling = execution::stalling_agents(world, (id, shard), demand);
     move |agent| {
+        // Only a requeued shard has a `wait`. Until `avoids_until`, it avoids the agents that have failed it.
         let avoids_until = wait?.avoids_until;
+        // `stay_min` is how long the next agent has to stay, if the task has outlasted earlier agents.
         if !workers[agent].stays_for(history.stay_min, world.elapsed()) {
             Some(Objection::LeavesTooSoon)
         } else if world.elapsed() < avoids_until && setbacks.failed_by.contains(&agent) {

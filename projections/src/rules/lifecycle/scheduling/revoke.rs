@@ -1,4 +1,9 @@
 //! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
+//!
+//! A *grant* is the leases from one `shard.assigned` event that their agent still holds. Its `deadline` is the end of
+//! its current *term* or, while its agent is disconnected, of a *grace period*. Its *allowance* is the total time that
+//! the attempt may take, and ends at `effective_limit`. A grant is `withdrawn` if the project or the agent's owner no
+//! longer consents to its tasks.
 
 use crate::rules::base::decider::Decider;
 use crate::rules::execution;
@@ -36,6 +41,7 @@ pub fn overdue_leases(d: &mut Decider<'_>) {
         let is_lost = |agent, grant: &Grant| {
             world.agents[agent].session.is_none() && grant.deadline < grant.effective_limit(&world.cluster)
         };
+        // `deadline(world.at)` is the current time on the lease clock, which stops during outages of the hub.
         let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
         // A lease without a reason for revoking it simply expires.
         let reason = |agent, grant: &Grant| {
@@ -60,6 +66,8 @@ pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
 }
 
 /// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
+///
+/// `reason` gives the reason to revoke a grant, or `None` if the grant expires. The last grant may exceed the budget.
 fn group<'w>(
     grants: impl Iterator<Item = (AgentId, &'w Grant)>,
     reason: impl Fn(AgentId, &Grant) -> Option<RevokeReason>,
@@ -80,6 +88,8 @@ fn group<'w>(
 /// Ends the leases that `next_groups` finds, and requeues their shards.
 ///
 /// Whatever does not fit into this batch is still due, so it wakes the leader again.
+///
+/// `next_groups` is called until it returns `None`, and deducts what it finds from a budget of leases.
 fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Option<Groups>) {
     let mut budget = ENDED_LEASES_MAX;
     while let Some(groups) = next_groups(&d.world, &mut budget) {

@@ -5,6 +5,18 @@
 //!
 //! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and
 //! the queue's index skips everything else.
+//!
+//! Terms:
+//!
+//! * A shard's *demand* is what it requires of an agent. Its *size* is its amounts of CPUs, memory and other resources,
+//!   and its *shape* is the rest of the demand. The queue is indexed by shape.
+//! * A queue entry is one *part* of a job: either some retries, or the *untouched* shards, which have had no attempt
+//!   yet. A `Place` is an entry's rank in the queue, and a `Position` is a shard's rank within its entry, as the time
+//!   at which it became ready and its index.
+//! * A *miss* is a shard for which no agent was found.
+//! * A *prefetched* shard is short, reserves nothing, and may wait in its agent's own queue.
+//! * One lease can cover a *batch* of consecutive short tasks. That is unrelated to the event batch that is being
+//!   decided.
 
 use super::affinity::FreedCpus;
 use super::assign::{assign, even_share, place, place_with_preferred_agent, startable_count, suits_job};
@@ -75,6 +87,7 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     let withheld_for_queue = d.withheld.clone();
     let index_before_cut_in = d.world.batch.index;
     cut_in(d);
+    // A second pass is needed if the first stopped early, or if `cut_in` has emitted any event.
     if !is_complete || d.world.batch.index != index_before_cut_in {
         // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
         // the queue, and withholds them again when it reaches those shards.
@@ -118,6 +131,7 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
         let Place { job, part, .. } = next;
         d.working_on(job);
         let offer = offer(d, search, job, part);
+        // A job whose warm workers have just freed CPUs on the chosen agent may take that agent instead.
         let affinity_offer = match offer {
             Offer::Leases { agent, .. } if scope == Scope::Everything => offer_freed_cpus(d, &mut freed, agent, job),
             _ => None,
@@ -168,6 +182,9 @@ fn offer(d: &Decider<'_>, search: &SearchState, job: JobId, part: Part) -> Offer
 }
 
 /// Returns how many leases a job may get now, if there are agents for them.
+///
+/// The limits are the job's credits and concurrency, the number of tasks that may be starting at once (`start_room`),
+/// and the number of shards that the event batch may still assign.
 fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
     let scheduler = &d.world.scheduler;
     let start_room = scheduler.start_room(&d.world.jobs[job]);
@@ -180,6 +197,9 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
 }
 
 /// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
+///
+/// `freed` counts the leases that jobs with warm workers have just completed. Each job that is tried uses up its count
+/// for this agent.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.take_job(&d.world, agent, first) {
         let search = SearchState { room: Room::UNLIMITED, ..SearchState::default() };
@@ -194,6 +214,8 @@ fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, firs
 }
 
 /// Finds an agent for up to `count_max` leases of a job's next untouched shards.
+///
+/// Only agents for which `is_wanted` holds are chosen. If none has room, the offer names the agents to withhold.
 fn offer_untouched(
     d: &Decider<'_>,
     search: &SearchState,
@@ -205,6 +227,7 @@ fn offer_untouched(
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let (_, from) = search.start_of(id, Part::Untouched);
+    // A run is a range of consecutive shards.
     let Some(run) = work.untouched().first_fitting(from, &search.room) else { return Offer::Nothing };
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
@@ -218,6 +241,7 @@ fn offer_untouched(
 
     // The agent gets at most its even share of the shards, in batches small enough to spread over its CPUs.
     let share = even_share(world, demand, work.untouched().shard_count());
+    // Shards can share an assignment only if they are consecutive and need the same resources.
     let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
     let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
@@ -227,12 +251,14 @@ fn offer_untouched(
     let room = room.min(idle_count.max(even_share(world, demand, world.scheduler.start_room(job))));
     let lease_count =
         (alike_count / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
+    // The event lists only the first shard of each lease.
     let shards = match batch_size {
         1 => Runs::span(first, first + (lease_count - 1) as u32),
         _ => Runs::ascending(
             (0..lease_count.min(BATCHES_MAX) as u32).map(|batch_index| first + batch_index * batch_size),
         ),
     };
+    // This is attempt 1, unless the shards' results were recalled. Their attempts are then numbered after earlier ones.
     let attempt = world.verification.recalls().attempt_offset(id, first) + 1;
     Offer::Leases { agent, shards, batch_size, attempt }
 }
@@ -264,6 +290,7 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, c
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_key = assignment_key(first);
+    // `alike` yields the first retry, and those directly after it that are just like it.
     let is_alike = |&(at, shard): &Position| at == ready_at && assignment_key(shard) == first_key;
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
@@ -280,6 +307,7 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, c
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
+    // A task with votes is being run again to check an earlier outcome. See `UNPLACED_CHECKS_MAX`.
     if work.history(first).reports.has_votes() && search.miss_counts.get(&id) >= Some(&UNPLACED_CHECKS_MAX) {
         return Offer::Nothing;
     }

@@ -1,4 +1,8 @@
 //! Speculative attempts at shards that take much longer than their job's others.
+//!
+//! Such a shard is a *straggler*. It is given to a further agent as well, the attempts *race*, and the first result
+//! wins. A *grant* is the leases from one `shard.assigned` event that their agent still holds. It is identified by that
+//! agent, its *holder*, and by the index of that event, `assigned`. A shard's *demand* is what it requires of an agent.
 
 use super::assign::{assign, even_share, place, startable_count};
 use crate::rules::base::decider::Decider;
@@ -22,10 +26,13 @@ struct Stragglers {
 }
 
 /// Returns the shards of a straggling grant that may have a speculative attempt.
+///
+/// They are grouped so that the shards of one group can share an assignment.
 fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
     let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
     let job = grant.job;
     let Some(work) = world.scheduler.work(job) else { return Vec::new() };
+    // A job that has a limit of concurrency gets no speculative attempts, even while it is below that limit.
     if world.jobs[job].concurrency_room().is_some() {
         return Vec::new();
     }
@@ -35,6 +42,8 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
         let history = work.history(shard);
+        // Skip a shard that reserves more than its stage's demand, needs an agent to itself, or shares its lease with
+        // other tasks.
         let needs_special_lease = history.raised.is_some() || history.runs_alone() || work.batch_of(shard).count() > 1;
         if is_progressing || needs_special_lease || !work.may_speculate(shard, grant.attempt) {
             continue;
@@ -55,6 +64,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
     if !d.world.scheduler.workers().any_ready() {
         return;
     }
+    // The current time on the lease clock, which stops during outages of the hub.
     let now = d.world.cluster.deadline(d.world.at);
     let mut unplaceable_demands = BTreeSet::new();
     let grants =
@@ -77,8 +87,8 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
             while !rest.is_empty() && d.world.scheduler.work(job).is_some_and(|work| !work.is_paused) && d.may_assign()
             {
                 let world = &*d.world;
-                // Quarantined agents get no speculative attempts. A dishonest one can answer instantly, and would win
-                // back every shard that has just been taken away from it.
+                // Suspect (quarantined or removed) agents get no speculative attempts. A dishonest one can answer
+                // instantly, and would win back every shard that has just been taken away from it.
                 let is_eligible = |id| {
                     !excluded.contains(&id)
                         && !world.scheduler.workers()[id].has_been_slow()
