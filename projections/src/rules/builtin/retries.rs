@@ -2,6 +2,9 @@
 //!
 //! A shard is *resumed* if its next attempt starts from a checkpoint. `reported` is the agent's own account of a
 //! failure, if it has sent one. An error is *permanent* if it would recur however often the attempt was repeated.
+//!
+//! A job runs in *stages*, and the shards of each are *planned* from the results of the earlier ones. If one of those
+//! results is wrong, a later shard may be impossible to compute. Such a result is *recalled*, and computed again.
 
 use super::{checkpoints, independence, suspect_inputs};
 use crate::demand::Demand;
@@ -56,12 +59,12 @@ fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>,
         last => Failure::Attempts { shard, attempts, reason, last },
     };
     let stage = d.world.jobs[job].stage_number_of(shard);
-    // Only ordinary failures are put down to a wrong plan, and only while there are attempt numbers left.
+    // Only ordinary failures are put down to a wrong plan. `LAST_ATTEMPT` is a hard cap on attempts of any kind.
     if limit != AttemptLimit::Attempts || attempt >= LAST_ATTEMPT {
         fail(d, job, failure);
     } else if d.world.verification.recalls().doubted_before(job, stage).is_some() {
         // Results from which this stage was planned have been recalled, so these shards may come from a wrong plan.
-        // Skip them for now.
+        // Skip them. Their stage is planned again once the recalled results have been recomputed.
         d.emit(ShardSkipped { job, shards });
     } else {
         // If the plan rests on unconfirmed results, those are checked before the job fails.

@@ -67,10 +67,14 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
         let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
         assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
         world.batch.because(result.received);
+        // The candidate's `last_attempt` includes earlier checks of this result, and the scheduler's includes retries
+        // and speculative attempts. This check's attempts are numbered after both.
+        let attempt = world.scheduler.history(e.job, shard).last_attempt.max(last_attempt);
+        let is_first_check = last_attempt == result.lease.attempt;
         let check = SpotCheck {
             result,
             answers: Vec::new(),
-            attempt: world.scheduler.history(e.job, shard).last_attempt.max(last_attempt),
+            attempt,
             is_required,
             asked: Vec::new(),
             ready_at: Some(ready_at),
@@ -79,7 +83,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             seed: random.below(u32::MAX),
             // If the verification budget runs short, the checked agent helps to pay for the check. Allow that only for
             // a result's first check, so that the agent does not pay twice.
-            may_share: last_attempt == result.lease.attempt,
+            may_share: is_first_check,
         };
         world.verification.spot_checks_mut().add(check);
     }

@@ -15,27 +15,29 @@ pub fn is_new(world: &World, e: &BlobRecorded, agent: AgentId, lease: LeaseId) -
 
 /// Records a blob that the hub or an agent has stored for a job.
 ///
-/// A *pack* is a blob into which a node has combined the small outputs of many tasks.
+/// A *pack* is a blob into which one of the hub's nodes has combined the small outputs of many tasks.
 pub fn recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
     if e.is_pack {
-        return record_product(world, job, e);
+        return record_on_disk(world, job, e);
     }
     let Some((agent, lease)) = e.uploader else {
         return blobs::record_from_hub(world, job, e, BlobRole::Output);
     };
     // A blob that this attempt has uploaded before is not recorded again.
     if blobs::count_upload(world, e, agent, lease) {
+        // The scheduler prefers agents that have a later job's inputs in their cache. It is not told of a blob that an
+        // attempt uploads after its lease has ended.
         if world.has_blob_access(agent, lease) {
             world.scheduler.record_upload(agent, e.digest, e.bytes);
         }
-        record_product(world, job, e);
+        record_on_disk(world, job, e);
     }
 }
 
 /// Records a blob with the logs, files or values of a job's tasks.
 ///
 /// The state only counts its bytes. The record itself goes to disk, through `retired_changes`.
-fn record_product(world: &mut World, job: JobId, e: &BlobRecorded) {
+fn record_on_disk(world: &mut World, job: JobId, e: &BlobRecorded) {
     let owner = world.tenants.user_of(world.jobs[job].by.key);
     world.tenants.blobs_mut().record_of_task(e.project, job, owner, e.bytes);
     let (agent, lease) = e.uploader.unzip();

@@ -172,14 +172,16 @@ fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
         d.world.jobs[job].task_verification().is_none() && !d.world.scheduler.track_records().stands_out(job, agent, 0);
     let unsettled = d.world.scheduler.track_records().unsettled(job, agent).to_vec();
     for task in unsettled {
+        // Settling a task takes it off the live list. So if this task is not first there, an earlier one still waits.
         let is_oldest = d.world.scheduler.track_records().unsettled(job, agent).first() == Some(&task);
-        if is_believed && !is_oldest || d.is_full() {
+        if (is_believed && !is_oldest) || d.is_full() {
             return;
         }
         let is_pending = is_pending(&d.world, job, task);
         if is_pending && is_believed {
             d.emit(TaskSettled { job, task, agreeing: alloc::vec![agent], is_confirmed: false, outvoted: Vec::new() });
         } else if is_pending || is_oldest {
+            // The oldest task may be queued for a verifier that has since left, and then needs a verdict without it.
             settle_or_repeat(d, job, task);
         }
     }

@@ -196,10 +196,12 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
     startable_count(&d.world, job).min(start_room).min(d.assignable)
 }
 
-/// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
+/// Lets a job reuse the CPUs that it has just freed on an agent, ahead of the job that is `first` in line. Returns that
+/// job and the leases that it gets.
 ///
-/// `freed` counts the leases that jobs with warm workers have just completed. Each job that is tried uses up its count
-/// for this agent.
+/// This applies to jobs with *warm workers*: Python processes that stay alive between tasks, and would have to load the
+/// job's code and data again if another job took their CPUs. `freed` counts the leases that such jobs have just
+/// completed. Each job that is tried uses up its count for this agent.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.take_job(&d.world, agent, first) {
         let search = SearchState { room: Room::UNLIMITED, ..SearchState::default() };
