@@ -2,8 +2,11 @@
 //!
 //! The [life cycle](super::lifecycle) of jobs, leases and results is the same for every job. Wherever the next step
 //! depends on what the job runs, the life cycle calls a function here, which passes the call on to
-//! [`builtin`] or to [`tasks`]. So this file is also the complete list of the ways in which the two
-//! models differ.
+//! [`builtin`] or to [`tasks`]. For example, [`requeue`] fails the whole job if a built-in shard has used up its
+//! attempts, but only the task if a task has.
+//!
+//! A few places outside this file also ask which model a job uses, where that only decides one condition. One of them
+//! is the check that only a job of tasks can be open.
 
 use super::base::candidates::Objection;
 use super::base::decider::Decider;

@@ -16,7 +16,7 @@
 //! 1. The results are folded at once. [`sampling`] then chooses 8% of them by default, here four. A has already signed,
 //!    and cannot have known which ones would be chosen.
 //! 2. [`spot_checks`] opens a check for each of the four, and [`verifiers`] leases them to other agents at random. To
-//!    those agents they look like ordinary shards.
+//!    those agents they are sent like ordinary shards.
 //! 3. Three answers match, so those results are confirmed. The fourth differs, which makes it a *dispute*. The shard
 //!    goes to an *anchor*, an agent that the operator trusts, and the anchor agrees with the verifier.
 //! 4. [`verdicts`] finds A proven wrong. A is removed and forfeits its held earnings, and [`trust`] quarantines P's
