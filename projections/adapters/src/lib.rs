@@ -1,5 +1,5 @@
-//! The hub's side of each built-in kind of job: spec validation, planning, result checks and reduction. The [`Registry`]
-//! also has the two kinds with tasks, which are in `forge-tasks`.
+//! The hub's side of each built-in kind of job: spec validation, planning, result checks and reduction. The
+//! [`Registry`] also has the two kinds with tasks, which are in `forge-tasks`.
 //!
 //! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does
 //! not depend on.

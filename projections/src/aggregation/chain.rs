@@ -341,7 +341,7 @@ impl ResultChains {
 
     /// Removes and returns the results that a signature covers, oldest first.
     ///
-    /// Those are all unsigned results up to and including position `e.upto`.
+    /// A signature covers all unsigned results up to and including position `e.upto`.
     pub(crate) fn sign(&mut self, e: &ResultsSigned) -> Vec<UnsignedResult> {
         let chain = self.chain_mut(e.agent);
         let count = (e.upto - chain.signed) as usize;

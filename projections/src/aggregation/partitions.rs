@@ -173,7 +173,7 @@ impl Accumulators {
 
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
     ///
-    /// That is a partition other than the agent's own. Returns `None` if the stage has no such partition.
+    /// The accumulator is another partition than the agent's. Returns `None` if the stage has no such partition.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
         let own_number = self.agents.get(&(stage, agent)).copied();
         // Take the partition after the agent's own, and wrap around at the end of the stage.

@@ -189,7 +189,8 @@ pub fn release_escrow_after_leases(d: &mut Decider<'_>, job: JobId) {
 
 // Assigning shards.
 
-/// The same thing in the form that either model gives it. Two closures never have the same type.
+/// Holds the closure of whichever model a job uses. The two closures have different types, so a function cannot return
+/// either of them directly.
 enum PerModel<B, T> {
     BuiltIn(B),
     Tasks(T),

@@ -12,7 +12,7 @@ const DELIVERY_TIME: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trigger {
     Signal,
-    /// Its own schedule, or a request from the hub.
+    /// The agent's own schedule, or a request from the hub.
     Other,
 }
 

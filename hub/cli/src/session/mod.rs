@@ -21,7 +21,7 @@ use std::sync::Arc;
 /// What a question about blobs does to those that the project has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExistingBlobs {
-    /// They are kept for the next job, so that they need not be uploaded.
+    /// The blobs are kept for the next job, so that the client need not upload them again.
     Pin,
     LeaveAlone,
 }

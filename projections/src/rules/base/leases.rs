@@ -76,7 +76,7 @@ pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand:
 ///
 /// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
 ///
-/// It chooses the agents that are closest to having room, leaving out those that are withheld already.
+/// The agents that are closest to having room are chosen, leaving out those that are withheld already.
 pub fn agents_to_withhold(
     d: &Decider<'_>,
     demand: &Demand,

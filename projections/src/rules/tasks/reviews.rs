@@ -13,7 +13,7 @@ use forge_event::{AgentId, DurationMs, LeaseId, ReviewSettled, ShardId};
 
 /// An honest agent may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
-/// It may also have to start a worker that the other has kept warm.
+/// An honest agent may also need this long to start a worker that the other agent has kept warm.
 const COLD_START_MAX: DurationMs = DurationMs(5_000);
 
 /// Opens a review for each agent that has charged far more time for a task, however its attempt ended, than the fastest

@@ -97,8 +97,8 @@ impl AttemptHistory {
     ///
     /// A spot check proves only one of a dishonest agent's results wrong, and the hub then recalls the others unseen,
     /// along with the honest results that were aggregated with them. Which of those were really wrong shows once
-    /// they have been computed again, so an attempt counts as refuted if its agent has been caught since, and its result
-    /// differs from the one that stands.
+    /// they have been computed again, so an attempt counts as refuted if its agent has been caught since, and its
+    /// result differs from the one that stands.
     pub fn of(&self, shard: ShardIndex, trust: &Trust) -> Vec<Attempt> {
         let leases = || self.leases.range((shard, 0)..=(shard, AttemptNumber::MAX)).map(|(_, lease)| lease);
         let accepted = leases().filter(|lease| lease.role().is_work() && lease.reason.is_none());

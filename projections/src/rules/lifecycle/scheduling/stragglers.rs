@@ -27,7 +27,7 @@ struct Stragglers {
 
 /// Returns the shards of a straggling grant that may have a speculative attempt.
 ///
-/// They are grouped so that the shards of one group can share an assignment.
+/// The shards are grouped so that those of one group can share an assignment.
 fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
     let Some(grant) = world.scheduler.leases().granted(holder, assigned) else { return Vec::new() };
     let job = grant.job;
