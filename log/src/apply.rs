@@ -3,7 +3,7 @@
 use crate::files::{AsWrite, Files};
 use crate::handover::{Handover, PENDING_FILE};
 use crate::log::Fault;
-use crate::machine::{CommittedBatch, FrozenState, Machine};
+use crate::machine::{CommittedBatch, FrozenState, StateMachine};
 use crate::options::Executor;
 use crate::snapshot::{self, SnapshotFile, SnapshotHead, SnapshotReader, SnapshotWriter};
 use crate::store::LogStore;
@@ -79,7 +79,7 @@ impl AppliedProgress {
     }
 
     /// Returns whether the next batch needs a build with a newer cluster format.
-    pub fn has_format_ended(&self, machine: &dyn Machine) -> bool {
+    pub fn has_format_ended(&self, machine: &dyn StateMachine) -> bool {
         self.is_superseded() || (!self.is_imported(machine.head()) && machine.is_at_barrier())
     }
 
@@ -87,7 +87,7 @@ impl AppliedProgress {
     ///
     /// The state machine exposes its new state before `applied` is published, and a reader that has seen that state
     /// must find its batches in the log. The read order matters: `next`, then the state, then `applied`.
-    pub fn readable(&self, machine: &dyn Machine) -> AppliedPosition {
+    pub fn readable(&self, machine: &dyn StateMachine) -> AppliedPosition {
         let next = *self.next.borrow();
         if machine.head() == next.head { next } else { *self.applied.borrow() }
     }
@@ -103,9 +103,9 @@ impl AppliedProgress {
     }
 }
 
-/// The openraft state machine: applies committed entries to a [`Machine`].
+/// The openraft state machine: applies committed entries to a [`StateMachine`].
 pub struct Applier {
-    pub machine: Arc<dyn Machine>,
+    pub machine: Arc<dyn StateMachine>,
     pub store: LogStore,
     pub files: Arc<dyn Files>,
     pub executor: Executor,
@@ -127,7 +127,7 @@ struct Slice {
 
 impl Applier {
     pub fn new(
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn StateMachine>,
         store: LogStore,
         files: Arc<dyn Files>,
         executor: Executor,
@@ -273,7 +273,7 @@ impl Applier {
         let head = match self.executor.offload("forge-snapshot-read", work).await {
             Ok(Ok(head)) => head,
             Ok(Err(LoadError::Disk(error))) => return Err(self.fail_store(error)),
-            Ok(Err(LoadError::Machine(error))) | Err(error) => {
+            Ok(Err(LoadError::StateMachine(error))) | Err(error) => {
                 return Err(self.halt(format!("cannot restore {name}: {error}")));
             }
         };
@@ -297,34 +297,34 @@ enum LoadError {
     /// The disk failed or returned corrupt data.
     Disk(io::Error),
     /// The snapshot is intact, but this build cannot use it.
-    Machine(io::Error),
+    StateMachine(io::Error),
 }
 
 /// Replaces the machine's state with a snapshot, and its projection too if the snapshot came from a peer. Blocks.
 ///
 /// If the state was imported from the previous cluster format, the returned header lists that handover as well.
-fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> Result<SnapshotHead, LoadError> {
+fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn StateMachine) -> Result<SnapshotHead, LoadError> {
     let disk_error = |error| LoadError::Disk(file.named(error));
     let open = || match SnapshotReader::open(file.bytes()) {
-        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(LoadError::Machine(error)),
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(LoadError::StateMachine(error)),
         opened => opened.map_err(disk_error),
     };
     let mut reader = open()?;
-    reader.check_readable(machine.format()).map_err(LoadError::Machine)?;
+    reader.check_readable(machine.format()).map_err(LoadError::StateMachine)?;
     let mut header = reader.header.clone();
     let is_older_format = header.version.format < machine.format();
     let new_handover =
         if is_older_format { Some(Handover { head: header.head, version: header.version }) } else { None };
     if let Some(handover) = &new_handover {
         // A failure must not poison the store, because the previous build can still run it.
-        keep_handover(file, handover, files).map_err(LoadError::Machine)?;
+        keep_handover(file, handover, files).map_err(LoadError::StateMachine)?;
     }
 
     // A snapshot from a peer has a second section with the projection. One that is kept on disk has only the state.
     if !file.is_kept() {
         // Skip the state to reach the projection.
         reader.section(|_| ()).map_err(disk_error)?;
-        reader.section(|dump| machine.import_projection(dump)).map_err(disk_error)?.map_err(LoadError::Machine)?;
+        reader.section(|dump| machine.import_projection(dump)).map_err(disk_error)?.map_err(LoadError::StateMachine)?;
     }
     let is_in_own_directory = std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files));
     if !file.is_kept() || !is_in_own_directory {
@@ -334,9 +334,9 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
         snapshot::remove_older(files, &kept).map_err(LoadError::Disk)?;
     }
 
-    open()?.section(|state| machine.restore(state)).map_err(disk_error)?.map_err(LoadError::Machine)?;
+    open()?.section(|state| machine.restore(state)).map_err(disk_error)?.map_err(LoadError::StateMachine)?;
     if machine.head() != header.head {
-        return Err(LoadError::Machine(io::Error::other("the state does not match its header")));
+        return Err(LoadError::StateMachine(io::Error::other("the state does not match its header")));
     }
     header.handovers.extend(new_handover);
     Ok(header)
@@ -355,8 +355,8 @@ fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files
 }
 
 /// Installs the snapshot that the previous build set aside. Blocks.
-pub(crate) fn install_pending(file: &SnapshotFile, machine: &dyn Machine) -> io::Result<()> {
-    load(file, &file.files, machine).map_err(|(LoadError::Disk(error) | LoadError::Machine(error))| error)?;
+pub(crate) fn install_pending(file: &SnapshotFile, machine: &dyn StateMachine) -> io::Result<()> {
+    load(file, &file.files, machine).map_err(|(LoadError::Disk(error) | LoadError::StateMachine(error))| error)?;
     file.files.remove(&file.name)
 }
 

@@ -1,15 +1,15 @@
 //! Copies a running node's log, and creates a log from such a copy.
 //!
-//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. The snapshot,
-//! the projection and the entries all end at the same batch. A restore therefore replays nothing, which lets the next
-//! cluster format perform it too.
+//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. The
+//! snapshot, the projection and the entries all end at the same batch. A restore therefore replays nothing, which lets
+//! the next cluster format perform it too.
 
 use crate::apply::{AppliedPosition, AppliedProgress};
 use crate::archive::{Archive, SegmentFile};
 use crate::encoding::{decode_entry, entry_pieces, from_bytes, to_bytes};
 use crate::files::AsWrite;
 use crate::log::SealedSegment;
-use crate::machine::{FrozenState, Machine};
+use crate::machine::{FrozenState, StateMachine};
 use crate::options::Options;
 use crate::snapshot::{self, SnapshotHead, SnapshotWriter};
 use crate::store::LogStore;
@@ -47,10 +47,10 @@ pub trait BackupWriter: Write {
     fn start_file(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// Both parts of a [`Machine`] after the same batch.
+/// Both parts of a [`StateMachine`] after the same batch.
 pub struct Captured {
     pub state: FrozenState,
-    /// Writes a dump for [`Machine::import_projection`].
+    /// Writes a dump for [`StateMachine::import_projection`].
     pub projection: FrozenState,
 }
 
@@ -82,7 +82,7 @@ fn unavailable() -> io::Error {
 /// See [`Log::backup`](crate::Log::backup). The caller keeps the log from being purged meanwhile.
 pub(crate) fn write(
     (store, archive): (&LogStore, &Archive),
-    (machine, progress): (&dyn Machine, &AppliedProgress),
+    (machine, progress): (&dyn StateMachine, &AppliedProgress),
     out: &mut dyn BackupWriter,
     capture: Capture<'_>,
 ) -> io::Result<BackupSegments> {
@@ -148,7 +148,7 @@ pub(crate) fn write(
 
 /// Calls `capture` until no batch is applied meanwhile, and returns the position at which it succeeded.
 fn capture_between_batches(
-    machine: &dyn Machine,
+    machine: &dyn StateMachine,
     progress: &AppliedProgress,
     capture: Capture<'_>,
 ) -> io::Result<(AppliedPosition, Captured)> {
@@ -193,7 +193,7 @@ fn read_record(input: &mut impl Read) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// On I/O errors, or if a file is malformed.
-pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> io::Result<Vec<(String, Digest)>> {
+pub async fn restore(options: Options, machine: &dyn StateMachine, backup: &Path) -> io::Result<Vec<(String, Digest)>> {
     let open = |name| File::open(backup.join(name)).map(BufReader::new);
     let mut entries = open(ENTRIES_FILE)?;
     let header: Header = from_bytes(&read_record(&mut entries)?, "a backup's header").map_err(io::Error::other)?;

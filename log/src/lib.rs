@@ -1,5 +1,5 @@
-//! The replicated log. Batches passed to [`Log::append`] are replicated by Raft and delivered to [`Machine::fold`] on
-//! every node, in the same order.
+//! The replicated log. Batches passed to [`Log::append`] are replicated by Raft and delivered to [`StateMachine::fold`]
+//! on every node, in the same order.
 //!
 //! openraft and redb are not part of the public API, except for redb's `StorageBackend`, through which simulations
 //! supply a virtual disk.
@@ -35,12 +35,12 @@ pub mod options;
 mod raft;
 mod random;
 pub mod role;
+mod rollback;
 mod rpc;
 mod shortage;
 mod snapshot;
 mod store;
 mod types;
-mod witness;
 
 /// The `tracing` target of openraft's messages, for filters.
 pub const RAFT_TARGET: &str = "openraft";
@@ -51,7 +51,7 @@ pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,
     SnapshotBytes,
 };
-pub use crate::machine::{CommittedBatch, FrozenState, Machine};
+pub use crate::machine::{CommittedBatch, FrozenState, StateMachine};
 pub use crate::options::{Disk, Executor, FsyncObserver, Options};
 pub use crate::raft::{OpenError, RaftLog, make_sole_voter};
 pub use crate::random::seed_this_thread;

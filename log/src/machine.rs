@@ -20,7 +20,7 @@ pub struct CommittedBatch {
     pub term: Term,
 }
 
-/// An immutable copy of a [`Machine`]'s state, which serializes itself when called. The writer is buffered. It is
+/// An immutable copy of a [`StateMachine`]'s state, which serializes itself when called. The writer is buffered. It is
 /// called again if the disk was full.
 pub type FrozenState = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
@@ -31,7 +31,7 @@ pub type FrozenState = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 /// called off the Raft thread. Each reader is buffered and ends where the corresponding writer's output ended.
 ///
 /// An error or panic while applying a batch halts the node, because a batch can never be skipped.
-pub trait Machine: Send + Sync + 'static {
+pub trait StateMachine: Send + Sync + 'static {
     /// The chain head after the last applied batch.
     fn head(&self) -> Head;
 
@@ -54,7 +54,7 @@ pub trait Machine: Send + Sync + 'static {
     /// Takes a cheap immutable copy of the state and returns a closure that serializes it on another thread.
     fn freeze(&self) -> FrozenState;
 
-    /// Replaces the state with one serialized by [`Machine::freeze`], in this cluster format or the previous one.
+    /// Replaces the state with one serialized by [`StateMachine::freeze`], in this cluster format or the previous one.
     ///
     /// # Errors
     /// If the state cannot be read or decoded. The node then halts.
@@ -66,7 +66,7 @@ pub trait Machine: Send + Sync + 'static {
     /// On I/O errors.
     fn export_projection(&self, out: &mut dyn Write) -> io::Result<()>;
 
-    /// Replaces the projection, atomically and durably, with a dump written by [`Machine::export_projection`].
+    /// Replaces the projection, atomically and durably, with a dump written by [`StateMachine::export_projection`].
     ///
     /// # Errors
     /// If the dump cannot be read, decoded or stored. The node then halts.

@@ -124,17 +124,18 @@ impl Demand {
         }
     }
 
-    /// Returns the demand without its CPUs, memory and disk space. Work of one *shape* differs only in size.
-    pub fn shape(&self) -> Demand {
-        let mut shape = self.clone();
-        shape.required.cpus = 0;
-        shape.required.memory_bytes = 0;
-        shape.required.disk_bytes = 0;
-        shape
+    /// Returns the demand without its CPUs, memory and disk space. Work of one *requirement class* differs only in
+    /// size.
+    pub fn requirement_class(&self) -> Demand {
+        let mut requirement_class = self.clone();
+        requirement_class.required.cpus = 0;
+        requirement_class.required.memory_bytes = 0;
+        requirement_class.required.disk_bytes = 0;
+        requirement_class
     }
 
-    /// Returns whether two demands have the same [shape](Demand::shape), without allocating.
-    pub fn has_shape_of(&self, other: &Demand) -> bool {
+    /// Returns whether two demands have the same [requirement class](Demand::requirement_class), without allocating.
+    pub fn has_requirement_class_of(&self, other: &Demand) -> bool {
         fn key(demand: &Demand) -> impl PartialEq {
             let Demand { kind, required, sharing, excluded, consent, features } = demand;
             let Requirements { cpu_class, gpu, regions, software, cpus: _, memory_bytes: _, disk_bytes: _ } = required;

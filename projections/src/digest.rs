@@ -11,13 +11,13 @@ pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Digest {
 }
 
 /// Implements `root`, the digest of a struct, from the roots of the fields before the semicolon and the values of those
-/// after it. A field that is left out is a compile error, unless `except` names it: notes on the current batch are not
-/// part of the state.
+/// after it. A field that is left out is a compile error, unless `except` names it: the current batch's pending work is
+/// not part of the state.
 macro_rules! impl_root {
-    ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $($notes:ident),+)?) => {
+    ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $($pending_work:ident),+)?) => {
         impl $type {
             pub(crate) fn root(&mut self) -> forge_event::Digest {
-                let $type { $($part,)* $($($value,)*)? $($($notes: _,)+)? } = self;
+                let $type { $($part,)* $($($value,)*)? $($($pending_work: _,)+)? } = self;
                 $crate::digest::digest_of(&([$($part.root()),*], $($($value,)*)?))
             }
         }

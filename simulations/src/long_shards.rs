@@ -17,7 +17,7 @@ const AGENT_COUNT: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
 /// Maximum duration of a long shard. A longer one would outlast its lease, even with a `null` job's longest estimate.
 const MINUTES_MAX: u64 = 12 * 60;
-/// A deliberately low estimate for shards that end within a lease's minimum allowance of 10 minutes. With an accurate
+/// A deliberately low estimate for shards that end within a lease's minimum timeout of 10 minutes. With an accurate
 /// one, the lease's first term would outlast them, and would never be renewed.
 const UNDERESTIMATE_MS: u64 = 3_000;
 /// Earliest time of a disconnect. From this age on, the grace period of any shard's lease covers one.

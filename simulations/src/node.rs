@@ -28,7 +28,7 @@ use forge_hub::storage::past::PastStates;
 use forge_hub::storage::prune;
 use forge_hub::storage::scrub::{self, ScrubConfig};
 use forge_hub::{Hub, Metrics};
-use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog};
+use forge_log::{Disk, Executor, Log, Options, RaftLog, StateMachine};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head, RequeueReason, codec};
 use forge_hub::handle::committed::CommittedWorld;
-use forge_log::{CommittedBatch, Machine};
+use forge_log::{CommittedBatch, StateMachine};
 use forge_projections::{RecordedBatch, World};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -296,7 +296,7 @@ pub(crate) struct ObservedMachine {
     pub trace: Trace,
 }
 
-impl Machine for ObservedMachine {
+impl StateMachine for ObservedMachine {
     fn head(&self) -> Head {
         self.inner.head()
     }

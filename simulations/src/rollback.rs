@@ -10,7 +10,7 @@ use crate::plan::NODES;
 use crate::setup;
 use crate::trace::Kind;
 use forge_event::{CreditIssued, Credits};
-use forge_log::Machine;
+use forge_log::StateMachine;
 use forge_projections::genesis::PROJECT;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -26,9 +26,9 @@ mod work;
 
 pub use daemon::agent::{AgentHandle, Stopped};
 pub use daemon::capabilities;
-pub use daemon::claim::{ClaimError, DataDir};
 pub use daemon::config::AgentConfig;
 pub use daemon::dial::DialError;
+pub use daemon::dir_lock::{DataDir, LockError};
 pub use daemon::enrol::{EnrolError, Enrolled};
 pub use daemon::fleet::{Fleet, StartError};
 pub use daemon::lifecycle::{RunError, RunOptions};

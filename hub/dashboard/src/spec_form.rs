@@ -42,8 +42,7 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     let variants: Vec<&Variant> = selected_variants(kind, spec).collect();
     let example = variants.first().map_or(&kind.example, |variant| &variant.example);
     let mut fields = Vec::new();
-    let is_root_required = true;
-    collect_leaves(&variants, "", &kind.fields, is_root_required, &mut fields);
+    collect_leaves(&variants, "", &kind.fields, Parent::Required, &mut fields);
     // Besides the required fields, those that the example sets are prominent too.
     for field in &mut fields {
         field.is_prominent |= example.pointer(&field.pointer).is_some();
@@ -53,24 +52,34 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     fields
 }
 
+/// Whether the object that contains some fields has to be given.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Parent {
+    Required,
+    Optional,
+}
+
 /// Appends a form field to `output` for each leaf below `fields`. `parent` is their JSON pointer.
 fn collect_leaves(
     variants: &[&'static Variant],
     parent: &str,
     fields: &'static [Field],
-    is_parent_required: bool,
+    parent_is: Parent,
     output: &mut Vec<FormField>,
 ) {
     for field in fields {
         let pointer = format!("{parent}/{}", field.name);
-        let is_required = is_parent_required && matches!(field.presence, Presence::Required);
+        let is_required = parent_is == Parent::Required && matches!(field.presence, Presence::Required);
         match &field.value {
-            Type::Object(inner) => collect_leaves(variants, &pointer, inner, is_required, output),
+            Type::Object(inner) => {
+                let object_is = if is_required { Parent::Required } else { Parent::Optional };
+                collect_leaves(variants, &pointer, inner, object_is, output);
+            }
             // The variant's fields ignore whether their enclosing object is declared optional: if one of them is
             // required, the object has to be given too.
             Type::Variants => {
                 if let Some(variant) = variants.iter().find(|variant| variant.object == pointer) {
-                    collect_leaves(variants, &pointer, &variant.fields, is_parent_required, output);
+                    collect_leaves(variants, &pointer, &variant.fields, parent_is, output);
                 }
             }
             _ => output.push(FormField { pointer, field, is_required, is_prominent: is_required }),

@@ -9,7 +9,7 @@ use crate::records::expiry::{self, EXPIRED_MAX};
 use forge_api::Problem;
 use forge_event::{BlobDeleted, Event, ProjectId, Timestamp};
 use forge_projections::Command;
-use forge_projections::tenants::UNCLAIMED_TIME_MAX;
+use forge_projections::tenants::PIN_TIME_MAX;
 use futures::StreamExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -72,15 +72,15 @@ async fn find_expired(hub: &Hub) -> Result<Vec<Event>, Problem> {
     };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
 
-    let unclaimed = world.tenants.blobs().unclaimed().take_while(|(since, _)| since.after(UNCLAIMED_TIME_MAX) <= now);
-    let unclaimed: Vec<Event> =
-        unclaimed.take(EXPIRED_MAX).map(|(_, (project, digest))| BlobDeleted { project, digest }.into()).collect();
-    if cutoffs.is_empty() && unclaimed.is_empty() {
+    let pinned_only = world.tenants.blobs().pinned_only().take_while(|(since, _)| since.after(PIN_TIME_MAX) <= now);
+    let pinned_only: Vec<Event> =
+        pinned_only.take(EXPIRED_MAX).map(|(_, (project, digest))| BlobDeleted { project, digest }.into()).collect();
+    if cutoffs.is_empty() && pinned_only.is_empty() {
         return Ok(Vec::new());
     }
 
     let expired = expiry::due(snapshot, cutoffs).await?;
-    Ok([expired, unclaimed].concat())
+    Ok([expired, pinned_only].concat())
 }
 
 /// Proposes deletions, and returns how many were committed. The next pass retries the others.

@@ -56,7 +56,7 @@ impl StorageFault {
 }
 
 /// A fault of the cluster's storage has begun, changed or ended. The duration of a fault does not count against any
-/// attempt's time allowance.
+/// attempt's timeout.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct StorageChanged {
     pub fault: Option<StorageFault>,

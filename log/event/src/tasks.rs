@@ -154,7 +154,8 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
-/// The verdict on a task whose result needed a second opinion. It bears on nothing outside the job's project.
+/// The verdict on a task whose result had to be checked on another agent. It bears on nothing outside the job's
+/// project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskSettled {
     pub job: JobId,

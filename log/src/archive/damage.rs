@@ -3,7 +3,7 @@
 use super::format::{SegmentWriter, read_back};
 use super::read::{NextBatch, RaftLogBatches};
 use super::segment::{SegmentFile, segment_name};
-use super::{Archive, HeldSegments, io_error};
+use super::{Archive, LocalSegments, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadError, SealedSegment};
 use forge_event::codec::decode_header;
@@ -20,9 +20,9 @@ impl Archive {
     /// Returns the first and last event of each damaged or missing segment, in order. A damaged or missing handover
     /// snapshot counts as its last event.
     pub(crate) fn damaged(&self) -> Vec<(EventIndex, EventIndex)> {
-        let held = self.held();
-        let segments = held.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last()));
-        let handovers = held.handovers.iter().filter(|(_, file)| file.is_none()).map(|(last, _)| (*last, *last));
+        let local = self.local();
+        let segments = local.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last()));
+        let handovers = local.handovers.iter().filter(|(_, file)| file.is_none()).map(|(last, _)| (*last, *last));
         let mut damaged: Vec<_> = segments.chain(handovers).collect();
         damaged.sort_unstable();
         damaged
@@ -42,20 +42,20 @@ impl Archive {
         }
         let first = file.sealed.first();
         let last = file.sealed.last();
-        let mut held = self.held();
+        let mut local = self.local();
         // If the segment was pruned while it was being read, its file is gone on purpose. Report that instead of
         // damage.
-        if !file.is_base() && last <= held.pruned() {
-            return ReadError::Pruned { last: held.pruned() };
+        if !file.is_base() && last <= local.pruned() {
+            return ReadError::Pruned { last: local.pruned() };
         }
-        let is_partial = held.partial.as_ref().is_some_and(|partial| partial.name == file.name);
-        let is_held = held.segments.iter().any(|segment| segment.name == file.name && segment.sealed == file.sealed);
+        let is_partial = local.partial.as_ref().is_some_and(|partial| partial.name == file.name);
+        let is_held = local.segments.iter().any(|segment| segment.name == file.name && segment.sealed == file.sealed);
         // Only the first reader to detect the damage reports it.
-        if is_partial || (is_held && held.damaged.insert(first)) {
+        if is_partial || (is_held && local.damaged.insert(first)) {
             if is_partial {
-                held.partial = None;
+                local.partial = None;
             }
-            drop(held);
+            drop(local);
             tracing::error!(
                 file = file.name, %error, first = first.0, last = last.0,
                 "archive segment is damaged; its events are unavailable on this node until it is repaired"
@@ -69,7 +69,7 @@ impl Archive {
 
     /// See [`Log::scrub`](crate::Log::scrub).
     pub(crate) fn scrub(&self, after: EventIndex) -> Option<(EventIndex, u64)> {
-        let segment = self.held().intact_segments().find(|segment| segment.sealed.last() > after).cloned();
+        let segment = self.local().intact_segments().find(|segment| segment.sealed.last() > after).cloned();
         let handover = self.handovers().into_iter().find(|handover| handover.last() > after);
         let segment_end = segment.as_ref().map(|segment| segment.sealed.last());
         let handover_end = handover.map(|handover| handover.last());
@@ -97,22 +97,22 @@ impl Archive {
 
     /// Replaces a damaged segment with an intact copy.
     pub(super) fn replace_damaged(&self, intact: SegmentFile) {
-        let mut held = self.held();
+        let mut local = self.local();
         let first = intact.sealed.first();
         // The segment may have been pruned in the meantime.
         let is_replaced = |segment: &SegmentFile| segment.sealed.first() == first && !segment.is_base();
-        let Some(position) = held.segments.iter().position(is_replaced) else { return };
-        held.damaged.remove(&first);
+        let Some(position) = local.segments.iter().position(is_replaced) else { return };
+        local.damaged.remove(&first);
         let name = intact.name.clone();
         let sealed = intact.sealed;
-        let lost = std::mem::replace(&mut held.segments[position], intact);
+        let lost = std::mem::replace(&mut local.segments[position], intact);
         if lost.sealed.last() > sealed.last() {
             // Consecutive missing segments are tracked as one entry, and the remainder is still missing.
             let rest = SegmentFile::lost(sealed.head, lost.sealed.head, sealed.cluster, lost.sealed.raft_index);
-            held.damaged.insert(rest.sealed.first());
-            held.segments.insert(position + 1, rest);
+            local.damaged.insert(rest.sealed.first());
+            local.segments.insert(position + 1, rest);
         }
-        drop(held);
+        drop(local);
         tracing::warn!(file = name, first = first.0, last = sealed.last().0, "repaired a damaged segment");
         if let Err(error) = self.files.remove_quarantined(&name) {
             tracing::warn!(file = name, %error, "failed to remove the quarantined segment");
@@ -124,14 +124,14 @@ impl Archive {
         // List the damaged segments, each with the Raft index at which it starts.
         let mut lost = Vec::new();
         let mut first_raft_index = 0;
-        let held = self.held();
-        for segment in &held.segments {
-            if !segment.is_base() && held.damaged.contains(&segment.sealed.first()) {
+        let local = self.local();
+        for segment in &local.segments {
+            if !segment.is_base() && local.damaged.contains(&segment.sealed.first()) {
                 lost.push((segment.clone(), first_raft_index));
             }
             first_raft_index = segment.sealed.raft_index + 1;
         }
-        drop(held);
+        drop(local);
 
         for (segment, from) in lost.into_iter().filter(|(_, from)| self.store.holds_from(*from)) {
             if let Some(intact) = self.rewrite_segment(&segment, from, applied)? {
@@ -182,12 +182,12 @@ impl Archive {
         let Some(head) = batch_starts.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
 
         // All zeros if there is no segment to read the cluster ID from.
-        let cluster = self.held().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);
+        let cluster = self.local().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);
         let lost = SegmentFile::lost(archive_end, head, cluster, purged);
         let first = lost.sealed.first().0;
         let last = lost.sealed.last().0;
         tracing::error!(first, last, "events are missing from the archive, and there is no peer to fetch them from");
-        self.held().damaged.insert(lost.sealed.first());
+        self.local().damaged.insert(lost.sealed.first());
         self.add(lost);
         Ok(())
     }
@@ -205,7 +205,7 @@ impl Archive {
     }
 }
 
-impl HeldSegments {
+impl LocalSegments {
     /// Segments whose file is damaged or missing.
     pub(super) fn damaged_segments(&self) -> impl Iterator<Item = &SegmentFile> {
         // Every status asks for these, and `take` spares an intact archive the search.

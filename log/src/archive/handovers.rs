@@ -29,7 +29,7 @@ impl Archive {
             tracing::debug!(%error, "a handover snapshot is damaged or missing");
         }
         let file = verified.ok();
-        self.held().handovers.insert(handover.last(), file.clone());
+        self.local().handovers.insert(handover.last(), file.clone());
         file
     }
 
@@ -50,7 +50,7 @@ impl Archive {
     pub(super) fn lost_handovers(&self) -> Vec<Handover> {
         let mut handovers = self.handovers();
         handovers.retain(|handover| {
-            let checked = self.held().handovers.get(&handover.last()).cloned();
+            let checked = self.local().handovers.get(&handover.last()).cloned();
             checked.unwrap_or_else(|| self.check_handover(handover)).is_none()
         });
         handovers
@@ -58,7 +58,7 @@ impl Archive {
 
     /// Removes the snapshots of the handovers before event `pruned`.
     pub(super) fn remove_handovers(&self, pruned: EventIndex) -> io::Result<()> {
-        self.held().handovers.retain(|last, _| *last >= pruned);
+        self.local().handovers.retain(|last, _| *last >= pruned);
         let mut outdated = self.all_handovers().into_iter().filter(|handover| handover.last() < pruned);
         outdated.try_for_each(|handover| self.files.remove(&handover.file(&self.files).name))
     }

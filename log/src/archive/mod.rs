@@ -94,7 +94,7 @@ pub struct Archive {
     pub(crate) files: Arc<dyn Files>,
     store: LogStore,
     segment_events: u64,
-    held: Mutex<HeldSegments>,
+    local: Mutex<LocalSegments>,
     count: watch::Sender<u64>,
     /// The end of each earlier cluster format, oldest first.
     handovers: watch::Receiver<Vec<Handover>>,
@@ -104,7 +104,7 @@ pub struct Archive {
 }
 
 #[derive(Default)]
-struct HeldSegments {
+struct LocalSegments {
     /// The segments, contiguous from the first event, including damaged and missing files. After pruning, the first is
     /// the base snapshot.
     segments: Vec<SegmentFile>,
@@ -120,7 +120,7 @@ struct HeldSegments {
     bookmarks: BTreeMap<u64, (u64, Head)>,
 }
 
-impl HeldSegments {
+impl LocalSegments {
     /// The number of segments, apart from the base.
     fn count(&self) -> u64 {
         self.segments.len() as u64 - u64::from(self.base().is_some())
@@ -139,8 +139,8 @@ pub(crate) struct ArchiveTask {
 impl Archive {
     /// Lists the segments on disk. Their contents are verified lazily, on read.
     pub(crate) fn open(files: Arc<dyn Files>, store: LogStore, progress: &AppliedProgress) -> io::Result<Archive> {
-        let held = segment::list(&files)?;
-        for lost in held.damaged_segments() {
+        let local = segment::list(&files)?;
+        for lost in local.damaged_segments() {
             let first = lost.sealed.first().0;
             let last = lost.sealed.last().0;
             tracing::error!(
@@ -154,27 +154,27 @@ impl Archive {
             files,
             store,
             segment_events: progress.segment_events,
-            count: watch::Sender::new(held.count()),
+            count: watch::Sender::new(local.count()),
             handovers: progress.handovers.subscribe(),
             pruning: Arc::new(Semaphore::new(1)),
-            held: Mutex::new(held),
+            local: Mutex::new(local),
         };
         Ok(archive)
     }
 
-    fn held(&self) -> MutexGuard<'_, HeldSegments> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn local(&self) -> MutexGuard<'_, LocalSegments> {
+        self.local.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The end of the archive, including the partial segment.
     pub(crate) fn end(&self) -> ArchiveEnd {
-        let held = self.held();
-        ArchiveEnd::after(held.partial.as_ref().or(held.segments.last()))
+        let local = self.local();
+        ArchiveEnd::after(local.partial.as_ref().or(local.segments.last()))
     }
 
     /// The end of the last complete segment.
     fn sealed_end(&self) -> ArchiveEnd {
-        ArchiveEnd::after(self.held().segments.last())
+        ArchiveEnd::after(self.local().segments.last())
     }
 
     /// Whether there is a gap between the archive and the Raft log, as happens after installing a snapshot.
@@ -185,8 +185,9 @@ impl Archive {
 
     /// Returns the Raft index at the end of the last segment that ends at or before event `archived`.
     pub(crate) fn index_of(&self, archived: EventIndex) -> Option<u64> {
-        let held = self.held();
-        held.segments
+        let local = self.local();
+        local
+            .segments
             .iter()
             .rev()
             .find(|segment| segment.sealed.last() <= archived)
@@ -195,24 +196,24 @@ impl Archive {
 
     /// Returns the intact segments that end after event `after`, without the base.
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
-        let held = self.held();
-        let start = held.segments.partition_point(|file| file.sealed.last() <= after);
-        let files = held.segments[start..]
+        let local = self.local();
+        let start = local.segments.partition_point(|file| file.sealed.last() <= after);
+        let files = local.segments[start..]
             .iter()
-            .filter(|file| !file.is_base() && !held.damaged.contains(&file.sealed.first()));
+            .filter(|file| !file.is_base() && !local.damaged.contains(&file.sealed.first()));
         files.map(|file| file.sealed).collect()
     }
 
     /// Returns the base, the segments and the partial segment in order, whether or not they are intact.
     pub(crate) fn files_held(&self) -> Vec<SegmentFile> {
-        let held = self.held();
-        held.segments.iter().chain(&held.partial).cloned().collect()
+        let local = self.local();
+        local.segments.iter().chain(&local.partial).cloned().collect()
     }
 
     /// Returns the intact file with this digest.
     pub(crate) fn file_with(&self, digest: &Digest) -> Option<SegmentFile> {
-        let held = self.held();
-        let mut files = held.intact_segments().chain(&held.partial).chain(held.handovers.values().flatten());
+        let local = self.local();
+        let mut files = local.intact_segments().chain(&local.partial).chain(local.handovers.values().flatten());
         files.find(|file| file.sealed.digest == *digest).cloned()
     }
 
@@ -222,19 +223,19 @@ impl Archive {
 
     /// Appends a segment, which must directly follow the last one.
     fn add(&self, segment: SegmentFile) {
-        let mut held = self.held();
-        let first = held.segments.last().map_or(1, |previous| previous.sealed.last().0 + 1);
+        let mut local = self.local();
+        let first = local.segments.last().map_or(1, |previous| previous.sealed.last().0 + 1);
         assert_eq!(segment.sealed.first().0, first, "segments must be contiguous");
-        held.bookmarks.retain(|event, _| *event > segment.sealed.head.events);
-        held.segments.push(segment);
-        let count = held.count();
-        drop(held);
+        local.bookmarks.retain(|event, _| *event > segment.sealed.head.events);
+        local.segments.push(segment);
+        let count = local.count();
+        drop(local);
         self.count.send_replace(count);
     }
 
     /// Replaces the partial segment and returns the previous one.
     fn set_partial(&self, partial: Option<SegmentFile>) -> Option<SegmentFile> {
-        std::mem::replace(&mut self.held().partial, partial)
+        std::mem::replace(&mut self.local().partial, partial)
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::format::digest_of;
 use super::segment::{SegmentFile, base_name, remove_pruned};
-use super::{Archive, HeldSegments};
+use super::{Archive, LocalSegments};
 use crate::files::AsWrite;
 use crate::log::SealedSegment;
 use crate::machine::FrozenState;
@@ -14,7 +14,7 @@ use forge_event::{EventIndex, Head, Version};
 use std::io;
 use tokio::sync::OwnedSemaphorePermit;
 
-impl HeldSegments {
+impl LocalSegments {
     pub(super) fn base(&self) -> Option<&SegmentFile> {
         self.segments.first().filter(|first| first.is_base())
     }
@@ -27,20 +27,20 @@ impl HeldSegments {
 
 impl Archive {
     pub(crate) fn pruned(&self) -> EventIndex {
-        self.held().pruned()
+        self.local().pruned()
     }
 
     /// Returns the snapshot that replaces the pruned events, and its last event. Returns `None` if there is no such
     /// snapshot, or if it is damaged.
     pub(crate) fn base(&self) -> Option<(SnapshotFile, EventIndex)> {
-        let held = self.held();
-        let base = held.intact_segments().next().filter(|first| first.is_base())?;
+        let local = self.local();
+        let base = local.intact_segments().next().filter(|first| first.is_base())?;
         Some((SnapshotFile { files: self.files.clone(), name: base.name.clone() }, base.sealed.last()))
     }
 
     /// Returns the segment that ends at `head`.
     pub(crate) fn segment_ending_at(&self, head: Head) -> io::Result<SealedSegment> {
-        let found = self.held().segments.iter().map(|segment| segment.sealed).find(|sealed| sealed.head == head);
+        let found = self.local().segments.iter().map(|segment| segment.sealed).find(|sealed| sealed.head == head);
         found.ok_or_else(|| io::Error::other(format!("no segment on this node ends at event {}", head.events)))
     }
 
@@ -75,19 +75,19 @@ impl Archive {
         base.write_sidecar(&self.files)?;
         let SealedSegment { cluster, head, .. } = base.sealed;
         let last = base.sealed.last();
-        let mut held = self.held();
-        let replaced_count = held.segments.partition_point(|segment| segment.sealed.last() <= last);
-        let removed: Vec<SegmentFile> = held.segments.splice(..replaced_count, [base.clone()]).collect();
-        held.damaged.retain(|first| *first > last);
-        held.partial.take_if(|partial| partial.sealed.first() <= last);
+        let mut local = self.local();
+        let replaced_count = local.segments.partition_point(|segment| segment.sealed.last() <= last);
+        let removed: Vec<SegmentFile> = local.segments.splice(..replaced_count, [base.clone()]).collect();
+        local.damaged.retain(|first| *first > last);
+        local.partial.take_if(|partial| partial.sealed.first() <= last);
         // Consecutive missing segments are tracked as one entry, which may overlap the new base. Trim that entry so
         // that it starts right after the base.
-        if let Some(lost) = held.segments.get_mut(1).filter(|next| next.sealed.first() <= last) {
+        if let Some(lost) = local.segments.get_mut(1).filter(|next| next.sealed.first() <= last) {
             *lost = SegmentFile::lost(head, lost.sealed.head, cluster, lost.sealed.raft_index);
-            held.damaged.insert(EventIndex(last.0 + 1));
+            local.damaged.insert(EventIndex(last.0 + 1));
         }
-        self.count.send_replace(held.count());
-        drop(held);
+        self.count.send_replace(local.count());
+        drop(local);
 
         remove_pruned(&self.files, &base)?;
         removed.iter().try_for_each(|segment| self.files.remove_quarantined(&segment.name))?;

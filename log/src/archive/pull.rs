@@ -94,7 +94,7 @@ impl ArchiveTask {
             // Try each damaged segment once, in order. `None` is less than any index, so the search starts at the
             // first.
             let lost =
-                archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > last_attempted).cloned();
+                archive.local().damaged_segments().find(|lost| Some(lost.sealed.first()) > last_attempted).cloned();
             let Some(lost) = lost else { return fetch_handovers(&mut link, archive).await };
             last_attempted = Some(lost.sealed.first());
             let listing = list(&mut link, lost.sealed.before.events).await?;
@@ -224,7 +224,7 @@ impl ArchiveTask {
                 Some(writer) => writer,
                 None => {
                     // The cluster's ID is the digest of its first batch. Without any segment, this is that batch.
-                    let cluster = archive.held().segments.first().map(|first| first.sealed.cluster);
+                    let cluster = archive.local().segments.first().map(|first| first.sealed.cluster);
                     let cluster = cluster.unwrap_or_else(|| Digest::of(&frame));
                     let name = partial_name(EventIndex(after.head.events + 1));
                     writer.insert(SegmentWriter::create(&archive.files, name, cluster, after.head)?)
@@ -341,9 +341,9 @@ impl Archive {
             match decode_message(&message, "an archive request")? {
                 PullRequest::List { after } => {
                     let listing = {
-                        let held = self.held();
+                        let local = self.local();
                         let mut later_files =
-                            held.intact_segments().filter(|segment| segment.sealed.last().0 > after).peekable();
+                            local.intact_segments().filter(|segment| segment.sealed.last().0 > after).peekable();
                         let base = later_files.next_if(|first| first.is_base()).map(|base| base.sealed);
                         Listing { base, segments: later_files.take(LIST_MAX).map(|file| file.sealed).collect() }
                     };
@@ -351,12 +351,12 @@ impl Archive {
                 }
                 PullRequest::Segment { first } => {
                     let found =
-                        self.held().intact_segments().find(|segment| segment.sealed.first().0 == first).cloned();
+                        self.local().intact_segments().find(|segment| segment.sealed.first().0 == first).cloned();
                     self.send_segment(sender, found).await?;
                 }
                 PullRequest::Handover { format } => {
                     let handover = self.handovers().into_iter().find(|handover| handover.version.format == format);
-                    let found = handover.and_then(|handover| self.held().handovers.get(&handover.last()).cloned());
+                    let found = handover.and_then(|handover| self.local().handovers.get(&handover.last()).cloned());
                     self.send_segment(sender, found.flatten()).await?;
                 }
                 PullRequest::Batches { after, upto } => {
@@ -399,7 +399,7 @@ impl Archive {
             return Err(io::Error::other("the requested entries have not been applied yet"));
         }
         // A partial segment does not record the Raft index of each batch, so sending cannot stop in the middle of one.
-        let partial_end = self.held().partial.as_ref().map(|partial| partial.sealed.raft_index);
+        let partial_end = self.local().partial.as_ref().map(|partial| partial.sealed.raft_index);
         if partial_end > Some(upto) {
             return Err(io::Error::other("the requested entries precede this node's snapshot; try another peer"));
         }

@@ -104,11 +104,11 @@ impl History {
     /// Opens the segment that contains the next batch, or else the Raft log.
     fn open_source(&self) -> Result<Source, ReadError> {
         let next_event = self.at.map_or(self.from.0, |head| head.events + 1);
-        let held = self.archive.held();
-        let file = held
+        let local = self.archive.local();
+        let file = local
             .segments
             .iter()
-            .chain(&held.partial)
+            .chain(&local.partial)
             .find(|segment| segment.sealed.first().0 <= next_event && next_event <= segment.sealed.last().0);
         if let Some(file) = file.cloned() {
             let first = file.sealed.first();
@@ -116,10 +116,10 @@ impl History {
             if file.is_base() {
                 return Err(ReadError::Pruned { last });
             }
-            if held.damaged.contains(&first) {
+            if local.damaged.contains(&first) {
                 return Err(ReadError::Damaged { first, last });
             }
-            drop(held);
+            drop(local);
             let reader = SegmentReader::open(self.archive.files.clone(), &file);
             return match reader {
                 Ok(mut reader) => {
@@ -129,8 +129,8 @@ impl History {
                 Err(error) => Err(self.archive.quarantine_damaged(&file, error)),
             };
         }
-        let end = ArchiveEnd::after(held.partial.as_ref().or(held.segments.last()));
-        if let Some((event, (index, head))) = held.bookmarks.range(..next_event).next_back()
+        let end = ArchiveEnd::after(local.partial.as_ref().or(local.segments.last()));
+        if let Some((event, (index, head))) = local.bookmarks.range(..next_event).next_back()
             && *event > end.head.events
         {
             return Ok(Source::RaftLog(RaftLogBatches::new(index + 1, *head)));
@@ -193,7 +193,7 @@ impl Archive {
     fn bookmark_if_due(&self, read: &ReadFrame, raft_index: u64) {
         let interval = self.segment_events.div_ceil(BOOKMARKS_PER_SEGMENT);
         if read.head.events / interval > read.header.expected.events / interval {
-            self.held().bookmarks.insert(read.head.events, (raft_index, read.head));
+            self.local().bookmarks.insert(read.head.events, (raft_index, read.head));
         }
     }
 
@@ -239,11 +239,11 @@ impl Archive {
 
     /// Returns the cluster ID: BLAKE3 of the first batch's frame, or all zeros if the log is empty.
     pub(super) fn cluster(self: &Arc<Self>, end: AppliedPosition) -> Result<Digest, ReadError> {
-        let held = self.held();
-        if let Some(file) = held.segments.first().or(held.partial.as_ref()) {
+        let local = self.local();
+        if let Some(file) = local.segments.first().or(local.partial.as_ref()) {
             return Ok(file.sealed.cluster);
         }
-        drop(held);
+        drop(local);
         let genesis = History::new(self.clone(), EventIndex(1), end).next()?;
         Ok(genesis.map_or(Digest::default(), |(batch, _)| Digest::of(&batch.frame)))
     }

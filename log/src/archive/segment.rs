@@ -4,7 +4,7 @@
 //! only after the segment has been verified, so a segment without one is not trusted until it is verified again.
 
 use super::format::{SegmentReader, digest_of};
-use super::{HeldSegments, io_error};
+use super::{LocalSegments, io_error};
 use crate::encoding::{check_format, from_bytes, to_bytes};
 use crate::files::Files;
 use crate::log::{ReadError, SealedSegment};
@@ -60,7 +60,7 @@ pub fn segment_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}.segment", first.0)
 }
 
-/// The file name of [`HeldSegments::partial`].
+/// The file name of [`LocalSegments::partial`].
 pub fn partial_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}{PARTIAL_SUFFIX}", first.0)
 }
@@ -90,9 +90,9 @@ pub fn remove_pruned(files: &Arc<dyn Files>, base: &SegmentFile) -> io::Result<(
 ///
 /// # Errors
 /// `InvalidData` if a segment belongs to a different log, or `Unsupported` if it has a different format version.
-pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
+pub fn list(files: &Arc<dyn Files>) -> io::Result<LocalSegments> {
     let (recorded, partials) = read_sidecars(files)?;
-    let mut held = HeldSegments::default();
+    let mut local = LocalSegments::default();
     let mut end = Head::default();
     let mut raft_index = 0;
     for segment in recorded {
@@ -103,28 +103,28 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
             let rebuilt = rebuilt.ok().filter(|rebuilt| rebuilt.sealed.head.events <= before.events);
             let file = rebuilt.unwrap_or_else(|| {
                 let lost = SegmentFile::lost(end, before, cluster, raft_index);
-                held.damaged.insert(lost.sealed.first());
+                local.damaged.insert(lost.sealed.first());
                 lost
             });
             end = file.sealed.head;
-            held.segments.push(file);
+            local.segments.push(file);
         }
         if before != end {
             let text = format!("{} belongs to a different log: it does not extend the previous segment", segment.name);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         if !has_expected_size(files, &segment)? {
-            held.damaged.insert(segment.sealed.first());
+            local.damaged.insert(segment.sealed.first());
         }
         end = segment.sealed.head;
         raft_index = segment.sealed.raft_index;
-        held.segments.push(segment);
+        local.segments.push(segment);
     }
     for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {
         // A damaged partial segment is fetched again.
-        held.partial = if has_expected_size(files, &partial)? { Some(partial) } else { None };
+        local.partial = if has_expected_size(files, &partial)? { Some(partial) } else { None };
     }
-    Ok(held)
+    Ok(local)
 }
 
 /// Returns the complete segments that have a valid sidecar, in log order, and the partial segments that have one.

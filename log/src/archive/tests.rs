@@ -133,15 +133,15 @@ fn missing_segment_is_reported_and_missing_sidecar_is_rebuilt() {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(folder.path().to_owned()));
     let segments = three(&files);
     let middle = &segments[1];
-    let spans = |held: &super::HeldSegments| {
-        held.damaged_segments().map(|s| (s.sealed.first().0, s.sealed.last().0)).collect::<Vec<_>>()
+    let spans = |local: &super::LocalSegments| {
+        local.damaged_segments().map(|s| (s.sealed.first().0, s.sealed.last().0)).collect::<Vec<_>>()
     };
 
     let note = format!("{}.note", middle.name);
     files.remove(&note).expect("remove");
-    let held = list(&files).expect("list");
-    assert_eq!((spans(&held), held.segments.len()), (vec![], 3));
-    assert_eq!(held.segments[1].sealed.digest, middle.sealed.digest);
+    let local = list(&files).expect("list");
+    assert_eq!((spans(&local), local.segments.len()), (vec![], 3));
+    assert_eq!(local.segments[1].sealed.digest, middle.sealed.digest);
     assert!(files.length(&note).is_ok(), "the sidecar was not rebuilt");
 
     files.remove(&middle.name).expect("remove");
@@ -183,8 +183,8 @@ fn interrupted_pruning_is_completed_at_startup() {
     assert_eq!(list(&files).expect("list").pruned(), EventIndex(0), "a base without a sidecar does not count");
 
     base.write_sidecar(&files).expect("write the sidecar");
-    let held = list(&files).expect("list");
-    assert_eq!((held.pruned(), held.count(), held.damaged.len()), (EventIndex(40), 1, 0));
+    let local = list(&files).expect("list");
+    assert_eq!((local.pruned(), local.count(), local.damaged.len()), (EventIndex(40), 1, 0));
     assert_eq!(files.list("archive").expect("list").len(), 4, "the base, the third segment and their sidecars");
 }
 

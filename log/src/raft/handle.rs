@@ -257,7 +257,8 @@ impl Core {
             let leader = leader.filter(|leader| *leader != self.node.0);
             *timeout_error = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
-                let mut client = PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(leader));
+                let mut client =
+                    PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(leader));
                 let mut role = self.role.subscribe();
                 let response = tokio::select! { biased;
                     response = client.request(RaftRequest::ReadIndex, forge_network::round_trips(3)) => response.ok(),

@@ -156,7 +156,7 @@ impl Core {
             members: members.nodes().map(|(id, node)| peer_status(&metrics, &self.stall_tracker, *id, node)).collect(),
             changing: members.get_joint_config().len() > 1,
             incomplete: self.archive.is_incomplete(),
-            repairing: self.witness.is_repairing(),
+            repairing: self.rollback_detector.is_repairing(),
             storage_degraded: self.space.is_degraded(),
             damaged: self.archive.damaged(),
         }

@@ -18,15 +18,15 @@ use crate::election::{LEADER_LEASE, SharedTimer};
 use crate::files::Files;
 use crate::handover::{VersionError, check_version, pending, resume};
 use crate::log::Fault;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::options::{Executor, Options};
 use crate::role::{Role, RoleState};
+use crate::rollback::RollbackDetector;
 use crate::rpc::client::Network;
 use crate::rpc::server::Server;
 use crate::snapshot;
 use crate::store::{LogStore, Space};
 use crate::types::Types;
-use crate::witness::Witness;
 use forge_event::{NodeId, Version};
 use forge_network::{INBOX_LINKS_MAX, Inbox, Transport};
 use futures::future::BoxFuture;
@@ -73,11 +73,11 @@ struct Core {
     space: Arc<Space>,
     archive: Arc<Archive>,
     transport: Arc<dyn Transport>,
-    witness: Arc<Witness>,
+    rollback_detector: Arc<RollbackDetector>,
     stall_tracker: replicas::StallTracker,
     role: watch::Sender<Role>,
     progress: AppliedProgress,
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn StateMachine>,
     executor: Executor,
     fault: watch::Sender<Option<Fault>>,
     /// Set when a shutdown has begun, after which appends are rejected.
@@ -96,7 +96,7 @@ impl RaftLog {
     /// [`OpenError`]. After a store error, this node must not vote again.
     pub fn start(
         options: Options,
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn StateMachine>,
         transport: Arc<dyn Transport>,
         inbox: Inbox,
     ) -> BoxFuture<'static, Result<(Arc<RaftLog>, Inbox), OpenError>> {
@@ -108,7 +108,7 @@ impl RaftLog {
     /// Opens the store and the archive, starts Raft, and spawns the log's background tasks.
     async fn open(
         options: Options,
-        machine: Arc<dyn Machine>,
+        machine: Arc<dyn StateMachine>,
         transport: Arc<dyn Transport>,
         inbox: Inbox,
     ) -> Result<(Arc<RaftLog>, Inbox), OpenError> {
@@ -134,12 +134,13 @@ impl RaftLog {
             progress.clone(),
             fault.clone(),
         );
-        let witness = Arc::new(Witness::open(node, store.clone(), &*files).map_err(OpenError::Store)?);
+        let rollback_detector =
+            Arc::new(RollbackDetector::open(node, store.clone(), &*files).map_err(OpenError::Store)?);
         let config = Arc::new(config()?);
         let timer = SharedTimer::new(tokio::time::Instant::now());
         let network = Network {
             transport: transport.clone(),
-            witness: witness.clone(),
+            rollback_detector: rollback_detector.clone(),
             ends: store.ends(),
             machine: machine.clone(),
             executor: executor.clone(),
@@ -154,20 +155,20 @@ impl RaftLog {
         let space = store.space();
         let mut tasks = JoinSet::new();
         let (hub, hub_inbox) = mpsc::channel(INBOX_LINKS_MAX);
-        tasks.spawn(replicas::save(witness.clone(), files.clone(), executor.clone()));
-        if !witness.is_repairing() && !progress.is_superseded() {
+        tasks.spawn(replicas::save(rollback_detector.clone(), files.clone(), executor.clone()));
+        if !rollback_detector.is_repairing() && !progress.is_superseded() {
             // Start an election at once, so that a sole voter need not wait. If other voters have a leader, the
             // pre-vote fails.
             raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
         }
-        tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone(), progress.clone()));
+        tasks.spawn(timers::run(raft.clone(), timer.clone(), rollback_detector.clone(), progress.clone()));
 
         let (snapshot_requests, requests) = mpsc::channel(1);
         let server = Server {
             timer,
             raft: raft.clone(),
             store: store.clone(),
-            witness: witness.clone(),
+            rollback_detector: rollback_detector.clone(),
             files,
             executor: executor.clone(),
             space: space.clone(),
@@ -202,7 +203,7 @@ impl RaftLog {
             space,
             archive,
             transport,
-            witness,
+            rollback_detector,
             stall_tracker: replicas::StallTracker::default(),
             role,
             progress,
@@ -238,7 +239,7 @@ impl Core {
 async fn prepare_snapshot(
     files: &Arc<dyn Files>,
     store: &LogStore,
-    machine: &Arc<dyn Machine>,
+    machine: &Arc<dyn StateMachine>,
     executor: &Executor,
 ) -> Result<bool, OpenError> {
     if let Some(file) = pending(files).map_err(OpenError::Store)? {
@@ -271,7 +272,8 @@ fn config() -> Result<Config, OpenError> {
         enable_pre_vote: Some(true),
         // A restarted leader would otherwise campaign without a pre-vote, even if it was rolled back or superseded.
         enable_leader_restore: Some(false),
-        // The leader sends a rolled-back node its entries again, and `witness` keeps that node from voting meanwhile.
+        // The leader sends a rolled-back node its entries again, and `rollback_detector` keeps that node from voting
+        // meanwhile.
         allow_log_reversion: Some(true),
         ..Config::default()
     };

@@ -1,9 +1,9 @@
 //! Recovers a cluster that has permanently lost its majority, by making one node the only voter.
 
 use crate::options::Options;
+use crate::rollback::STORED_COUNTS_FILE;
 use crate::store::LogStore;
 use crate::types::{Entry, Membership, Vote, log_id, term_of};
-use crate::witness::WITNESS_FILE;
 use forge_event::NodeId;
 use openraft::entry::RaftEntry;
 use openraft::impls::{BasicNode, leader_id_std};
@@ -24,7 +24,7 @@ pub async fn make_sole_voter(options: Options, address: String) -> io::Result<()
     let mut store = LogStore::open(&options, watch::Sender::new(None))?;
     let appended = append(&mut store, options.node, address).await;
     // This node's log is now authoritative, even if it was rolled back.
-    let done = appended.and_then(|()| options.files.remove(WITNESS_FILE));
+    let done = appended.and_then(|()| options.files.remove(STORED_COUNTS_FILE));
     store.close().await;
     done
 }

@@ -1,10 +1,10 @@
-//! Follows the members' replication progress, and repairs this node after a rollback (see [`crate::witness`]).
+//! Follows the members' replication progress, and repairs this node after a rollback (see [`crate::rollback`]).
 
 use super::{Core, RaftLog};
 use crate::files::Files;
 use crate::log::Log;
 use crate::options::Executor;
-use crate::witness::Witness;
+use crate::rollback::RollbackDetector;
 use forge_network::round_trips;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, LogIdOptionExt};
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 /// How often replication progress is sampled. Shorter than an election timeout.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the witness record is saved if it has changed.
+/// How often the rollback detector's record is saved if it has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to catch up with a leader.
 const CATCH_UP_TIMEOUT: Duration = round_trips(4);
@@ -41,11 +41,11 @@ impl StallTracker {
 pub async fn follow(core: Weak<Core>) {
     while let Some(core) = core.upgrade() {
         sample(&core);
-        if core.witness.is_repairing() {
+        if core.rollback_detector.is_repairing() {
             // Passing a barrier proves that this node has everything committed so far, and knows the current term.
             let barrier = RaftLog { core: core.clone() }.read_barrier(CATCH_UP_TIMEOUT);
             if barrier.await.is_ok() {
-                core.witness.repaired();
+                core.rollback_detector.repaired();
             }
         }
         // Holding the reference while asleep would keep a dropped log alive.
@@ -65,7 +65,8 @@ fn sample(core: &Core) {
     // During a change of voters, the first set has the old ones. Every commit and election still needs their majority.
     if let Some(voters) = metrics.membership_config.membership().get_joint_config().first() {
         let of_voters = replication.iter().filter(|(node, _)| voters.contains(*node));
-        core.witness.learn(of_voters.map(|(node, id)| (*node, id.next_index().min(committed_count))).collect());
+        core.rollback_detector
+            .learn(of_voters.map(|(node, id)| (*node, id.next_index().min(committed_count))).collect());
     }
     let written_count = metrics.last_log_index.map_or(0, |index| index + 1);
     // The tracker holds each member's entry count and the start of its stall. A member is stalled while it is behind
@@ -85,12 +86,12 @@ fn sample(core: &Core) {
     *stall_tracker = sampled;
 }
 
-/// Saves the witness record whenever it has changed. Never returns.
-pub async fn save(witness: Arc<Witness>, files: Arc<dyn Files>, executor: Executor) {
-    let mut saved = witness.record();
+/// Saves the rollback detector's record whenever it has changed. Never returns.
+pub async fn save(rollback_detector: Arc<RollbackDetector>, files: Arc<dyn Files>, executor: Executor) {
+    let mut saved = rollback_detector.record();
     loop {
         sleep(SAVE_INTERVAL).await;
-        let record = witness.record();
+        let record = rollback_detector.record();
         if record != saved {
             let files = files.clone();
             let copy = record.clone();

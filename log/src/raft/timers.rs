@@ -3,15 +3,20 @@
 use crate::apply::{AppliedProgress, Applier};
 use crate::election::{HEARTBEAT_INTERVAL, SharedTimer};
 use crate::random::draw;
+use crate::rollback::RollbackDetector;
 use crate::types::Types;
-use crate::witness::Witness;
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 /// Triggers heartbeats and elections until Raft stops.
-pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>, progress: AppliedProgress) {
+pub async fn run(
+    raft: Raft<Types, Applier>,
+    timer: SharedTimer,
+    rollback_detector: Arc<RollbackDetector>,
+    progress: AppliedProgress,
+) {
     let metrics = raft.metrics();
     let mut jitter = draw();
     loop {
@@ -23,7 +28,7 @@ pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Wi
         let wait = if is_leader { Some(HEARTBEAT_INTERVAL) } else { timer.lock().poll(term, jitter, Instant::now()) };
         let triggered = match wait {
             _ if is_leader => raft.trigger().heartbeat().await,
-            None if !witness.is_repairing() && !progress.is_superseded() => {
+            None if !rollback_detector.is_repairing() && !progress.is_superseded() => {
                 jitter = draw();
                 raft.trigger().elect(true).await
             }

@@ -6,12 +6,12 @@ use super::wire::{
     encode_append, invalid_data, recv_message, send_message,
 };
 use crate::encoding::to_bytes;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::options::Executor;
+use crate::rollback::{RollbackDetector, StoredCounts};
 use crate::snapshot::SnapshotFile;
 use crate::store::LogEnds;
 use crate::types::{Types, Vote};
-use crate::witness::{Held, Witness};
 use forge_event::NodeId;
 use forge_network::{Link, LinkKind, Transport};
 use futures::future::BoxFuture;
@@ -45,22 +45,22 @@ const APPEND_TIMEOUT: Duration = forge_network::round_trips(4);
 #[derive(Clone)]
 pub struct Network {
     pub transport: Arc<dyn Transport>,
-    pub witness: Arc<Witness>,
+    pub rollback_detector: Arc<RollbackDetector>,
     /// The end of this node's log.
     pub ends: watch::Receiver<LogEnds>,
-    pub machine: Arc<dyn Machine>,
+    pub machine: Arc<dyn StateMachine>,
     pub executor: Executor,
 }
 
 /// Sends one kind of message to one peer.
 pub struct PeerClient {
     transport: Arc<dyn Transport>,
-    witness: Arc<Witness>,
+    rollback_detector: Arc<RollbackDetector>,
     to: NodeId,
     /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
     /// Exports the projection. `None` unless this client sends snapshots.
-    exporter: Option<(Arc<dyn Machine>, Executor)>,
+    exporter: Option<(Arc<dyn StateMachine>, Executor)>,
     /// The link from the previous exchange, kept for reuse.
     kept: Option<Link>,
     number: u64,
@@ -72,12 +72,12 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
         PeerClient {
             ends: Some(self.ends.clone()),
-            ..PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target))
+            ..PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(target))
         }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(target))
+        PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(target))
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
@@ -89,13 +89,13 @@ impl Network {
     /// Returns a client that can also send snapshots.
     pub fn snapshot_client(&self, to: NodeId) -> PeerClient {
         let exporter = Some((self.machine.clone(), self.executor.clone()));
-        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.witness.clone(), to) }
+        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), to) }
     }
 }
 
 impl PeerClient {
-    pub fn new(transport: Arc<dyn Transport>, witness: Arc<Witness>, to: NodeId) -> Self {
-        PeerClient { transport, witness, to, ends: None, exporter: None, kept: None, number: 0 }
+    pub fn new(transport: Arc<dyn Transport>, rollback_detector: Arc<RollbackDetector>, to: NodeId) -> Self {
+        PeerClient { transport, rollback_detector, to, ends: None, exporter: None, kept: None, number: 0 }
     }
 
     /// Sends a numbered request and waits for its response. The link is reused unless the exchange fails.
@@ -143,21 +143,21 @@ impl PeerClient {
     async fn request_vote(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<VoteResponse<Types>> {
         match self.request(request, deadline).await? {
             RaftResponse::Vote { vote, granted, last } => Ok(VoteResponse::new(Vote::from(vote), last, granted)),
-            RaftResponse::RolledBack { held } => {
-                self.witness.check_own_log(self.to, held);
+            RaftResponse::RolledBack { stored } => {
+                self.rollback_detector.check_own_log(self.to, stored);
                 Err(io::Error::other("the peer does not vote for a rolled-back node"))
             }
             _ => Err(invalid_data("expected a vote response")),
         }
     }
 
-    /// Converts a vote request to its wire form, adding how many entries the recipient is known to have held.
+    /// Converts a vote request to its wire form, adding how many entries the recipient is known to have stored.
     fn encoded_vote(&self, request: &VoteRequest<Types>) -> EncodedVoteRequest {
         EncodedVoteRequest {
             vote: (&request.vote).into(),
             last: request.last_log_id,
             transfer: request.leadership_transfer_from.is_some(),
-            held: self.witness.held_by(self.to),
+            stored: self.rollback_detector.stored_count_of(self.to),
         }
     }
 
@@ -183,8 +183,8 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
-        let held = self.witness.held();
-        let encode = |number| encode_append(number, &request, held);
+        let stored = self.rollback_detector.stored();
+        let encode = |number| encode_append(number, &request, stored);
         let response = self.exchange(LinkKind::Heartbeat, encode, option.hard_ttl()).await;
         response.and_then(AppendResponse::into_result).map_err(unreachable)
     }
@@ -202,7 +202,9 @@ impl RaftNetworkV2<Types> for PeerClient {
         Box::pin(async move {
             let link =
                 within(APPEND_TIMEOUT, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
-            Ok(pipeline(link, input, ends, self.witness.held()).map(|item| item.map_err(unreachable)).boxed())
+            Ok(pipeline(link, input, ends, self.rollback_detector.stored())
+                .map(|item| item.map_err(unreachable))
+                .boxed())
         })
     }
 
@@ -280,7 +282,7 @@ fn pipeline<S>(
     link: Link,
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
-    mut held: Held,
+    mut stored: StoredCounts,
 ) -> impl Stream<Item = io::Result<AppendResult<Types>>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -294,8 +296,8 @@ where
             if in_flight_tx.send(number).await.is_err() {
                 return;
             }
-            // Only the first append on a link carries `held`.
-            let message = encode_append(number, &request, std::mem::take(&mut held));
+            // Only the first append on a link carries `stored`.
+            let message = encode_append(number, &request, std::mem::take(&mut stored));
             let sent = within(APPEND_TIMEOUT, send_message(&mut *sender, &message)).await;
             drop(message);
             if let Err(error) = sent {

@@ -12,10 +12,10 @@ use crate::election::SharedTimer;
 use crate::encoding::{EncodedVote, to_bytes};
 use crate::files::Files;
 use crate::options::Executor;
+use crate::rollback::RollbackDetector;
 use crate::snapshot::{self, SnapshotFile};
 use crate::store::{LogStore, Space};
 use crate::types::{Entry, Payload, Types, Vote};
-use crate::witness::Witness;
 use forge_event::NodeId;
 use forge_network::{FrameReceiver, Inbox, Incoming, Link, LinkKind, Peer};
 use futures::{StreamExt, stream};
@@ -43,7 +43,7 @@ pub struct Server {
     pub raft: Raft<Types, Applier>,
     pub timer: SharedTimer,
     pub store: LogStore,
-    pub witness: Arc<Witness>,
+    pub rollback_detector: Arc<RollbackDetector>,
     pub files: Arc<dyn Files>,
     pub executor: Executor,
     pub space: Arc<Space>,
@@ -141,8 +141,8 @@ impl Server {
         receiver: &mut dyn FrameReceiver,
     ) -> io::Result<Option<(u64, AppendEntriesRequest<Types>)>> {
         let Some(message) = recv_message(receiver).await? else { return Ok(None) };
-        let (number, request, held) = decode_append(&message)?;
-        self.witness.hear(from, held);
+        let (number, request, stored) = decode_append(&message)?;
+        self.rollback_detector.hear(from, stored);
         // Reject an append that contradicts an entry which this node has committed, as can happen if a majority has
         // lost data. Raft assumes that committed entries match, and would acknowledge it without checking.
         let mut ids = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
@@ -227,14 +227,14 @@ impl Server {
     /// hold, neither gets a vote nor gives one.
     async fn respond(&self, from: NodeId, request: RaftRequest) -> io::Result<RaftResponse> {
         if let RaftRequest::PreVote(vote) | RaftRequest::Vote(vote) = &request {
-            self.witness.check_own_log(from, vote.held);
-            let held = self.witness.held_by(from);
+            self.rollback_detector.check_own_log(from, vote.stored);
+            let stored = self.rollback_detector.stored_count_of(from);
             let candidate_log_end = vote.last.map_or(0, |id| id.index + 1);
-            if candidate_log_end < held {
-                return Ok(RaftResponse::RolledBack { held });
+            if candidate_log_end < stored {
+                return Ok(RaftResponse::RolledBack { stored });
             }
         }
-        if request != RaftRequest::ReadIndex && self.witness.is_repairing() {
+        if request != RaftRequest::ReadIndex && self.rollback_detector.is_repairing() {
             return Err(io::Error::other("this node was rolled back and takes no part in elections"));
         }
         Ok(match request {

@@ -42,7 +42,7 @@ fn append() -> Vec<u8> {
 #[test]
 fn raft_messages_match_the_golden_file() {
     let last = Some(log_id(2, 200));
-    let candidacy = EncodedVoteRequest { vote: VOTE, last, transfer: false, held: 198 };
+    let candidacy = EncodedVoteRequest { vote: VOTE, last, transfer: false, stored: 198 };
     let other_vote = TransferRejection::Vote { expected: VOTE, actual: EncodedVote { term: 4, ..VOTE } };
     let not_flushed = TransferRejection::NotFlushed { expected: last, actual: None };
     let messages = [
@@ -57,7 +57,7 @@ fn raft_messages_match_the_golden_file() {
         ("response transfer_not_flushed", numbered(RaftResponse::Transfer(Err(not_flushed)))),
         ("response read_index", numbered(RaftResponse::ReadIndex(Ok(200)))),
         ("response not_leader", numbered(RaftResponse::ReadIndex(Err(Some(5))))),
-        ("response rolled_back", numbered(RaftResponse::RolledBack { held: 198 })),
+        ("response rolled_back", numbered(RaftResponse::RolledBack { stored: 198 })),
         ("response failed", numbered(RaftResponse::Failed("why".into()))),
         ("response snapshot_requested", numbered(RaftResponse::SnapshotRequested)),
         ("append request", append()),

@@ -4,8 +4,8 @@
 //! its request's number.
 
 use crate::encoding::{EncodedVote, decode_entry, entry_pieces, from_bytes, to_bytes};
+use crate::rollback::StoredCounts;
 use crate::types::{LogId, Types, Vote};
-use crate::witness::Held;
 use bytes::{Buf, Bytes};
 use forge_network::{FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
@@ -93,7 +93,8 @@ pub struct EncodedVoteRequest {
     /// Whether the election results from a leadership transfer.
     pub transfer: bool,
     /// How many committed entries the candidate has seen the receiver hold.
-    pub held: u64,
+    #[serde(rename = "held")]
+    pub stored: u64,
 }
 
 /// A peer's response to a `RaftRequest`.
@@ -108,9 +109,10 @@ pub enum RaftResponse {
     Transfer(Result<(), TransferRejection>),
     /// `Err` contains the leader, if known.
     ReadIndex(Result<u64, Option<u64>>),
-    /// The candidate was rolled back: it once held this many committed entries.
+    /// The candidate was rolled back: it once stored this many committed entries.
     RolledBack {
-        held: u64,
+        #[serde(rename = "held")]
+        stored: u64,
     },
     /// The request failed for this reason.
     Failed(String),
@@ -151,7 +153,8 @@ struct AppendHeader {
     commit: Option<LogId>,
     /// How many committed entries the leader has seen each member hold. Sent only in heartbeats and in the first append
     /// on a link.
-    held: Held,
+    #[serde(rename = "held")]
+    stored: StoredCounts,
     /// The size of each entry in bytes.
     lengths: Vec<u32>,
 }
@@ -167,7 +170,7 @@ pub enum AppendResponse {
 }
 
 /// Encodes an AppendEntries request with its request number and the log lengths that members are known to hold.
-pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: Held) -> Vec<u8> {
+pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, stored: StoredCounts) -> Vec<u8> {
     // Each entry is an encoded head and a borrowed payload, so that the payload is copied only once.
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
     let entry_length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();
@@ -178,7 +181,7 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: H
         vote: (&request.vote).into(),
         prev: request.prev_log_id,
         commit: request.leader_commit,
-        held,
+        stored,
         lengths,
     };
     let mut message = to_bytes(&head);
@@ -194,7 +197,7 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: H
 ///
 /// # Errors
 /// If the message is malformed.
-pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<Types>, Held)> {
+pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<Types>, StoredCounts)> {
     let (head, rest): (AppendHeader, &[u8]) =
         postcard::take_from_bytes(message).map_err(|_| invalid_data("malformed append header"))?;
     let mut rest = message.slice_ref(rest);
@@ -212,7 +215,7 @@ pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<T
     }
     let request =
         AppendEntriesRequest { vote: head.vote.into(), prev_log_id: head.prev, entries, leader_commit: head.commit };
-    Ok((head.number, request, head.held))
+    Ok((head.number, request, head.stored))
 }
 
 impl From<AppendResult<Types>> for AppendResponse {

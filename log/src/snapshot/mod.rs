@@ -9,7 +9,7 @@ pub use stream::{SnapshotReader, SnapshotWriter, is_snapshot};
 
 use crate::files::{AsWrite, FileReader, Files};
 use crate::handover::Handover;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::types::{LogId, term_of};
 use forge_event::EventIndex;
 use std::io::{self, Write};
@@ -77,7 +77,7 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// If the snapshot or the projection cannot be read, or `out` cannot be written.
-    pub fn export(&self, machine: &dyn Machine, out: &mut dyn Write) -> io::Result<()> {
+    pub fn export(&self, machine: &dyn StateMachine, out: &mut dyn Write) -> io::Result<()> {
         let mut reader = self.open()?;
         let mut writer = SnapshotWriter::with_head(out, &reader.header)?;
         writer.copy_section(&mut reader).map_err(|error| self.named(error))?;

@@ -6,7 +6,7 @@ mod disk;
 use super::{LogStore, create};
 use crate::apply::{AppliedProgress, Applier};
 use crate::files::{Files, RealFiles};
-use crate::machine::{CommittedBatch, Machine};
+use crate::machine::{CommittedBatch, StateMachine};
 use crate::options::{Disk, Executor, Options};
 use crate::types::{Entry, Payload, Types, Vote, log_id};
 use disk::VirtualDisk;
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 
 struct Nothing;
 
-impl Machine for Nothing {
+impl StateMachine for Nothing {
     fn head(&self) -> Head {
         Head::default()
     }

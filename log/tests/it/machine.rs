@@ -2,7 +2,7 @@
 
 use forge_event::codec::encode_batch;
 use forge_event::{Digest, EventBatch, Fact, Head, ProjectCreated, RulesVersion, Timestamp};
-use forge_log::{CommittedBatch, FrozenState, Machine};
+use forge_log::{CommittedBatch, FrozenState, StateMachine};
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -54,7 +54,7 @@ impl Tally {
     }
 }
 
-impl Machine for Tally {
+impl StateMachine for Tally {
     fn head(&self) -> Head {
         self.lock().head
     }

@@ -3,8 +3,8 @@
 use forge_event::codec::decode_as;
 use forge_event::{Digest, EventIndex, NodeId, Term};
 use forge_log::{
-    AppendRejection, Appended, CommittedBatch, Fault, Log, Machine, MembershipError, NotReady, PeerStatus, ReadBatch,
-    ReadError, Role, RoleState, SealedSegment, Status,
+    AppendRejection, Appended, CommittedBatch, Fault, Log, MembershipError, NotReady, PeerStatus, ReadBatch, ReadError,
+    Role, RoleState, SealedSegment, StateMachine, Status,
 };
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
@@ -29,7 +29,7 @@ pub enum Injected {
 
 /// A single-node log that is the leader in term 1 and applies batches immediately.
 pub struct MemoryLog {
-    machine: Arc<dyn Machine>,
+    machine: Arc<dyn StateMachine>,
     segment_events: u64,
     role: watch::Sender<Role>,
     applied: watch::Sender<u64>,
@@ -49,12 +49,12 @@ const NODE: NodeId = NodeId(1);
 
 impl MemoryLog {
     /// Creates a log that never seals a segment.
-    pub fn new(machine: Arc<dyn Machine>) -> Arc<MemoryLog> {
+    pub fn new(machine: Arc<dyn StateMachine>) -> Arc<MemoryLog> {
         MemoryLog::sealing(machine, u64::MAX)
     }
 
     /// Creates a log that seals a segment at each multiple of `segment_events`.
-    pub fn sealing(machine: Arc<dyn Machine>, segment_events: u64) -> Arc<MemoryLog> {
+    pub fn sealing(machine: Arc<dyn StateMachine>, segment_events: u64) -> Arc<MemoryLog> {
         let state = RoleState::Leader { last_index_at_election: 0, since: Instant::now() };
         Arc::new(MemoryLog {
             machine,

@@ -3,7 +3,7 @@
 //! A *pool* is a provider's source of agents, such as a Slurm partition. A process (the *runner*) *polls* the hub with
 //! the pool's settings (its `spec`), and has an *engine*, such as Slurm, start the machines that the hub requests. A
 //! *machine* is one such allocation, and is *pending* until its agent has enrolled. A *sample* describes what a
-//! machine's agent has offered. A *setback* records that a machine was of no use, and makes the pool wait (*back off*)
+//! machine's agent has offered. A *backoff* records that a machine was of no use, and makes the pool wait
 //! before it starts more.
 //!
 //! Pools and machines are identified by the index of the event that created them. Comparing a machine's ID with another
@@ -35,7 +35,7 @@ const HEARTBEAT: DurationMs = DurationMs(120_000);
 const HEARTBEAT_TIMEOUT: DurationMs = DurationMs(300_000);
 /// A pool is forgotten this long after its last recorded poll.
 const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
-/// A pool's initial and maximum backoff. The backoff doubles with each setback.
+/// A pool's initial and maximum backoff. It doubles each time that another machine is of no use.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
 
@@ -53,11 +53,12 @@ pub(crate) enum Trouble {
 
 /// The reason why a pool is backing off. It lasts until a later machine does better.
 #[derive(Clone, Serialize, Deserialize, Debug)]
-pub(crate) struct Setback {
+pub(crate) struct Backoff {
     trouble: Trouble,
     /// Machines that were requested before this event neither lengthen the backoff nor clear the trouble.
     since: EventIndex,
-    backoff: DurationMs,
+    #[serde(rename = "backoff")]
+    delay: DurationMs,
     retry_at: Elapsed,
 }
 
@@ -80,7 +81,8 @@ pub struct Pool {
     error: Option<String>,
     /// What the pool's machines have offered under its current `spec`.
     pub(crate) samples: Samples,
-    setback: Option<Setback>,
+    #[serde(rename = "setback")]
+    backoff: Option<Backoff>,
     /// Since when the pool has held off starting machines because other pools already have some pending for the same
     /// work.
     pub(crate) deferring_since: Option<Elapsed>,
@@ -107,7 +109,7 @@ impl Pool {
 
     /// Returns what has gone wrong, in the engine's own words if it had any.
     pub fn error(&self) -> Option<&str> {
-        self.error.as_deref().or_else(|| match &self.setback.as_ref()?.trouble {
+        self.error.as_deref().or_else(|| match &self.backoff.as_ref()?.trouble {
             Trouble::Engine(text) => Some(text.as_str()),
             Trouble::NeverConnected => Some("a machine ended before its agent connected; see the agent's log"),
             Trouble::NoGpu => Some("an agent connected without a usable GPU; see its log"),
@@ -119,14 +121,14 @@ impl Pool {
 
     /// Returns the end of the backoff, if the pool is in one.
     pub fn retry_at(&self, now: Elapsed) -> Option<Elapsed> {
-        self.setback.as_ref().map(|setback| setback.retry_at).filter(|at| now < *at)
+        self.backoff.as_ref().map(|backoff| backoff.retry_at).filter(|at| now < *at)
     }
 
     /// If no machine has connected since the pool's last failure or change of settings, returns the event of that
     /// failure or change.
     pub(crate) fn unproven_since(&self) -> Option<EventIndex> {
-        match &self.setback {
-            Some(setback) if setback.trouble != Trouble::NoWork => Some(setback.since),
+        match &self.backoff {
+            Some(backoff) if backoff.trouble != Trouble::NoWork => Some(backoff.since),
             _ if self.samples.is_empty() => Some(self.declared),
             _ => None,
         }
@@ -144,26 +146,26 @@ impl Pool {
 
     /// Records that a machine was of no use, and starts or doubles the pool's backoff.
     fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {
-        match &mut self.setback {
+        match &mut self.backoff {
             // A machine's ID is the event that requested it. This one was requested under an earlier spec, so its
             // trouble says nothing about the current one.
             _ if machine < self.declared => {}
-            // A machine from before the current setback can only supply a more specific reason for it.
+            // A machine from before the current backoff can only supply a more specific reason for it.
             Some(current) if machine < current.since => {
                 if current.trouble == Trouble::NoWork || matches!(trouble, Trouble::Engine(_)) {
                     current.trouble = trouble;
                 }
             }
-            // This is a new setback. Its backoff is twice that of the previous one, or else the minimum.
+            // This is a new backoff. Its delay is twice that of the previous one, or else the minimum.
             earlier => {
-                let doubled_ms = earlier.as_ref().map_or(0, |earlier| earlier.backoff.0 * 2);
-                let backoff = DurationMs(doubled_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX));
-                *earlier = Some(Setback { trouble, since: now.index, backoff, retry_at: now.elapsed.after(backoff) });
+                let doubled_ms = earlier.as_ref().map_or(0, |earlier| earlier.delay.0 * 2);
+                let delay = DurationMs(doubled_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX));
+                *earlier = Some(Backoff { trouble, since: now.index, delay, retry_at: now.elapsed.after(delay) });
             }
         }
     }
 
-    /// Remembers what a machine's agent offers, or records a setback if that is less than the pool has declared.
+    /// Remembers what a machine's agent offers, or records a backoff if that is less than the pool has declared.
     fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
         // A writable volume is also listed by its absolute path. Those entries are not counted.
         let volume_count =
@@ -177,8 +179,8 @@ impl Pool {
             self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
             // The machine is sound, and was requested under the current spec. If it was also requested after the
-            // setback, it clears the setback, unless the trouble was a lack of work.
-            self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
+            // backoff, it clears the backoff, unless the trouble was a lack of work.
+            self.backoff.take_if(|backoff| machine > backoff.since && backoff.trouble != Trouble::NoWork);
             self.samples.add(sample);
         }
     }
@@ -308,7 +310,7 @@ impl Pools {
         &self.polls
     }
 
-    pub(crate) fn clear_notes(&mut self) {
+    pub(crate) fn clear_pending_work(&mut self) {
         self.polls.clear();
     }
 
@@ -367,7 +369,7 @@ impl Pools {
         true
     }
 
-    /// Removes a machine in answer to a poll of the current event batch, and updates the pool's setback according to
+    /// Removes a machine in answer to a poll of the current event batch, and updates the pool's backoff according to
     /// how the machine has ended.
     pub(super) fn end_machine(&mut self, e: &MachineEnded, now: Now) {
         let poll = &self.polls[&e.pool];
@@ -384,11 +386,11 @@ impl Pools {
                     pool.set_back(e.machine, failure.map_or(Trouble::NeverConnected, Trouble::Engine), now)
                 }
                 MachineEnd::Unused => pool.set_back(e.machine, failure.map_or(Trouble::NoWork, Trouble::Engine), now),
-                MachineEnd::Exited => match &mut pool.setback {
+                MachineEnd::Exited => match &mut pool.backoff {
                     // A machine from before the pool's last failure has exited normally. That does not clear the
                     // failure, but it ends the backoff, so that one dead host does not keep this working one idle.
-                    Some(setback) if e.machine < setback.since => setback.retry_at = now.elapsed,
-                    setback => *setback = None,
+                    Some(backoff) if e.machine < backoff.since => backoff.retry_at = now.elapsed,
+                    backoff => *backoff = None,
                 },
                 // The machine was still pending and no longer needed, which says nothing about the pool's health.
                 MachineEnd::Withdrawn => {}

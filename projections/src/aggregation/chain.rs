@@ -179,14 +179,14 @@ pub struct ResultChains {
     /// Agents by [`ResultChain::deadline`].
     deadlines: CowSet<(Deadline, AgentId)>,
     #[serde(skip)]
-    notes: Notes,
+    pending_work: PendingWork,
 }
 
-impl_root!(ResultChains { chains, deadlines } except notes);
+impl_root!(ResultChains { chains, deadlines } except pending_work);
 
 /// What the current batch has to decide about results.
 #[derive(Clone, Debug, Default)]
-struct Notes {
+struct PendingWork {
     undecided: VecDeque<(AgentId, u64)>,
     /// Voided results whose payment has to be reversed, with the events that voided them.
     voided: BTreeMap<(AgentId, LeaseId), EventIndex>,
@@ -216,18 +216,18 @@ impl ResultChains {
 
     /// Returns the results that have no outcome yet, as agent and chain position, in order of arrival.
     pub(crate) fn undecided(&self) -> &VecDeque<(AgentId, u64)> {
-        &self.notes.undecided
+        &self.pending_work.undecided
     }
 
-    pub(crate) fn clear_notes(&mut self) {
+    pub(crate) fn clear_pending_work(&mut self) {
         // The queue keeps its buffer, which nearly every batch needs.
-        self.notes.undecided.clear();
-        self.notes.voided.clear();
+        self.pending_work.undecided.clear();
+        self.pending_work.voided.clear();
     }
 
     pub(crate) fn assert_settled(&self) {
-        assert!(self.notes.undecided.is_empty(), "a result must be decided in the batch that received it");
-        assert!(self.notes.voided.is_empty(), "a voided result must lose its payment in the same batch");
+        assert!(self.pending_work.undecided.is_empty(), "a result must be decided in the batch that received it");
+        assert!(self.pending_work.voided.is_empty(), "a voided result must lose its payment in the same batch");
     }
 
     fn chain_mut(&mut self, agent: AgentId) -> &mut ResultChain {
@@ -238,7 +238,9 @@ impl ResultChains {
     ///
     /// `tasks` is the adapter of the job, if the job runs the client's own programs.
     pub(crate) fn append(&mut self, e: &ResultReceived, tasks: Option<&dyn TaskAdapter>, deadline: Deadline, now: Now) {
-        self.notes.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
+        self.pending_work
+            .undecided
+            .extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
         let chain = self.chain_mut(e.agent);
         // A run is one result that the next `run.count` shards all have.
         let mut shards = e.shards.iter();
@@ -275,7 +277,7 @@ impl ResultChains {
     pub(crate) fn decide(&mut self, agent: AgentId, first_lease: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
         // The drain removes all `count` entries, although only the first is read.
         let (sender, first) =
-            self.notes.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
+            self.pending_work.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
         let chain = self.chain_mut(agent);
         let is_next = sender == agent && chain.get(first).is_some_and(|result| result.lease == first_lease);
         assert!(is_next, "results must be decided in order of arrival");
@@ -330,13 +332,13 @@ impl ResultChains {
     /// Like [`ResultChains::void`], for the event `requeued`, which leaves the payment for a later one to reverse.
     pub(crate) fn void_requeued(&mut self, agent: AgentId, position: u64, requeued: EventIndex) -> EventIndex {
         let lease = self.chain_mut(agent).result_mut(position).lease;
-        self.notes.voided.insert((agent, lease), requeued);
+        self.pending_work.voided.insert((agent, lease), requeued);
         self.void(agent, position)
     }
 
     /// Notes that a result has lost its payment. Returns the event that requeued its shard, if one did.
     pub(crate) fn take_voided(&mut self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
-        self.notes.voided.remove(&(agent, lease))
+        self.pending_work.voided.remove(&(agent, lease))
     }
 
     /// Removes and returns the results that a signature covers, oldest first.

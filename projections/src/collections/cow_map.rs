@@ -22,7 +22,7 @@ use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use core::sync::atomic::{AtomicU64, Ordering};
 use forge_event::Digest;
-use range::{Position, Range};
+use range::{Range, ShardPosition};
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -365,11 +365,11 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     }
 
     /// Returns the position of the first item whose key is at least `key`.
-    fn position_of(&self, key: &K) -> Position {
+    fn position_of(&self, key: &K) -> ShardPosition {
         let chunk = self.chunk_of(key);
-        let Some(found) = self.chunks.get(chunk) else { return Position::start_of(0) };
+        let Some(found) = self.chunks.get(chunk) else { return ShardPosition::start_of(0) };
         let (Ok(item) | Err(item)) = found.items.keys.binary_search(key);
-        if item < found.len() { Position { chunk, item } } else { Position::start_of(chunk + 1) }
+        if item < found.len() { ShardPosition { chunk, item } } else { ShardPosition::start_of(chunk + 1) }
     }
 
     /// Returns the items in `range` that `may_match`, in ascending order.

@@ -1,7 +1,7 @@
 //! Explains why an agent is or is not receiving work.
 //!
-//! A `Why` is a reason code, the event since which that reason applies, and a headline for people. A *worker* is the
-//! scheduler's record of an agent. A shard is *pending* while it waits to be assigned, and its *demand* is what it
+//! A `Why` is a reason code, the event since which that reason applies, and a headline for people.
+//! A shard is *pending* while it waits to be assigned, and its *demand* is what it
 //! requires of an agent.
 
 use super::supply::OBJECTION_SEARCHES_MAX;
@@ -9,7 +9,7 @@ use super::{Audience, Explainer};
 use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
 use crate::rules::objections;
-use crate::scheduler::{JobWork, Worker};
+use crate::scheduler::{FleetAgent, JobWork};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -21,7 +21,7 @@ impl Explainer<'_> {
         let agent = self.agents.get(id)?;
         let mut why = self.why_agent(id, agent, audience);
         // Add the projects in which other agents have outvoted this one. A client is not told which they are.
-        for (project, outvoted) in self.scheduler.workers().outvotes(id) {
+        for (project, outvoted) in self.scheduler.fleet().outvotes(id) {
             if !audience.sees_agents() {
                 why.headline += ". It was outvoted in a project, and gets only verified work there";
                 break;
@@ -79,7 +79,7 @@ impl Explainer<'_> {
     /// Explains a lease limit that comes from the agent's trust level, if one applies.
     fn why_limited_agent(&self, id: AgentId) -> Option<Why> {
         let reputation = &self.verification.trust()[id];
-        let worker = &self.scheduler.workers()[id];
+        let record = &self.scheduler.fleet()[id];
         let since = reputation.changed.as_ref().map(|change| change.index);
         match reputation.trust_level {
             TrustLevel::Quarantined => {
@@ -93,7 +93,7 @@ impl Explainer<'_> {
                 Some(Why::new(Reason::Quarantined, since, headline))
             }
             // Probation matters only once the agent has used up its leases for shards other than tasks.
-            TrustLevel::Probation if worker.lease_room(false) == 0 => {
+            TrustLevel::Probation if record.leases_left(false) == 0 => {
                 let shards = match reputation.lease_limit() {
                     1 => "one shard".into(),
                     limit => format!("{limit} shards"),
@@ -112,7 +112,7 @@ impl Explainer<'_> {
     /// Returns the first reason that keeps an agent from receiving work, from the most lasting to the least.
     fn why_agent(&self, id: AgentId, agent: &Agent, audience: Audience) -> Why {
         let reputation = &self.verification.trust()[id];
-        let worker = &self.scheduler.workers()[id];
+        let record = &self.scheduler.fleet()[id];
         if reputation.trust_level == TrustLevel::Removed {
             let why = self.trust_level(id).unwrap_or_default();
             let since = reputation.changed.as_ref().map(|change| change.index);
@@ -129,18 +129,18 @@ impl Explainer<'_> {
                 None => "The agent is offline and holds no leases".into(),
                 // A deadline never passes while the lease clock is paused for an outage.
                 Some(earliest_deadline) if self.cluster.timeline().passes_at(earliest_deadline).is_none() => {
-                    format!("The agent is offline and holds {} leases, which are paused", worker.leases)
+                    format!("The agent is offline and holds {} leases, which are paused", record.leases)
                 }
                 Some(earliest_deadline) => format!(
                     "The agent is offline and holds {} leases; the first will be revoked in {}",
-                    worker.leases,
+                    record.leases,
                     time_left(self.at, self.cluster.time_of(earliest_deadline))
                 ),
             };
             return Why::new(Reason::Offline, lost.index, headline);
         };
         if session.draining {
-            let state = match worker.leases {
+            let state = match record.leases {
                 0 if agent.drain.is_none() => "The agent takes no new work and holds no leases".into(),
                 0 => "The agent is drained and can be stopped".into(),
                 1 => "The agent is draining and still holds 1 lease".into(),
@@ -158,9 +158,9 @@ impl Explainer<'_> {
             let suggestions = Vec::from_iter(since.map(|_| Remedy::Undrain(id)));
             return Why { suggestions, ..Why::new(Reason::Draining, since, format!("{state}. {cause}")) };
         }
-        if worker.free_leases() == 0 {
+        if record.free_leases() == 0 {
             // An agent that has reported a shortage of some resource gets fewer leases for a while.
-            if let Some(shortage) = worker.shortage {
+            if let Some(shortage) = record.shortage {
                 return super::waiting::why_short("The agent", shortage, "shard");
             }
             if let Some(why) = self.why_limited_agent(id) {
@@ -168,38 +168,38 @@ impl Explainer<'_> {
             }
             let headline = format!(
                 "The agent is busy: it holds {} leases and will receive another when it finishes a shard{}",
-                worker.leases,
-                reservations(worker)
+                record.leases,
+                reservations(record)
             );
-            return Why::new(Reason::WindowFull, worker.freed_by, headline);
+            return Why::new(Reason::WindowFull, record.freed_by, headline);
         }
         self.why_idle(id, audience)
     }
 
     /// Explains why an agent is not given any of the pending shards.
     fn why_idle(&self, id: AgentId, audience: Audience) -> Why {
-        let workers = self.scheduler.workers();
+        let fleet = self.scheduler.fleet();
         let demand_of = |job: JobId| {
             let work = self.scheduler.work(job).expect("a pending job is unfinished");
             work.demand(&self.jobs[job], work.next_shard().expect("a pending job has a next shard"))
         };
-        let worker = &workers[id];
+        let agent = &fleet[id];
         let pending: Vec<JobId> = self.pending_jobs().collect();
-        let matching: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &demand_of(*job))).collect();
-        let has_room = matching.iter().any(|job| worker.room_for(&demand_of(*job)) > 0);
+        let matching: Vec<JobId> = pending.iter().copied().filter(|job| fleet.meets(id, &demand_of(*job))).collect();
+        let has_room = matching.iter().any(|job| agent.room_for(&demand_of(*job)) > 0);
         // Blame the trust level's lease limit only if the agent has room for none of the matching jobs. Tasks are
         // exempt from that limit, so reaching it does not always stop the agent.
         if !has_room
             && !matching.is_empty()
-            && worker.lease_room(false) == 0
+            && agent.leases_left(false) == 0
             && let Some(why) = self.why_limited_agent(id)
         {
             return why;
         }
         let step = |filter: &str, count: usize| Step { filter: filter.into(), remaining: count as u64 };
-        let leases = worker.leases;
+        let leases = agent.leases;
         // The window is the number of prefetched shards that the agent may hold.
-        let window = worker.window;
+        let window = agent.window;
         let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
         // The agent meets such a job's demand, but the rules object to giving it the job's next shard.
         let is_avoided = |job: &JobId| {
@@ -237,7 +237,7 @@ impl Explainer<'_> {
                 (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(job_count)))
             }
         };
-        let mut why = Why::new(code, worker.freed_by, headline);
+        let mut why = Why::new(code, agent.freed_by, headline);
         why.funnel = alloc::vec![
             step("jobs with pending shards", pending.len()),
             step("that this agent can run", matching.len())
@@ -247,8 +247,8 @@ impl Explainer<'_> {
         {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
-        why.headline += &reservations(worker);
-        if !has_room && matching.iter().any(|job| worker.has_fragmented_gpus(&demand_of(*job))) {
+        why.headline += &reservations(agent);
+        if !has_room && matching.iter().any(|job| agent.has_fragmented_gpus(&demand_of(*job))) {
             why.headline += super::FRAGMENTED_GPUS;
         }
         why
@@ -262,8 +262,8 @@ impl Explainer<'_> {
 }
 
 /// Returns a sentence to append if the agent has reservations.
-fn reservations(worker: &Worker) -> String {
-    match worker.reserved {
+fn reservations(agent: &FleetAgent) -> String {
+    match agent.reserved {
         Resources::NONE => String::new(),
         reserved => format!(". Its shards have reserved {}", describe(reserved)),
     }

@@ -50,15 +50,15 @@ impl Explainer<'_> {
 
     /// Returns whether a matching agent has enough free GPU capacity only in total, spread over several GPUs.
     fn are_gpus_fragmented(&self, demand: &Demand) -> bool {
-        let workers = self.scheduler.workers();
-        let is_fragmented = |agent: AgentId| workers[agent].has_fragmented_gpus(demand) && workers.meets(agent, demand);
+        let fleet = self.scheduler.fleet();
+        let is_fragmented = |agent: AgentId| fleet[agent].has_fragmented_gpus(demand) && fleet.meets(agent, demand);
         demand.required.gpu.is_some() && self.agents.connected().any(is_fragmented)
     }
 
     /// Counts the agents that remain after each successive filter, and lists those that get furthest.
     fn funnel(&self, shard: ShardId, required: &Demand, audience: Audience) -> (Vec<Step>, Vec<AgentVerdict>) {
         let objection_to = objections(self.0, (shard.job, shard.shard), required);
-        let conditions = self.scheduler.workers().conditions_of(required);
+        let conditions = self.scheduler.fleet().conditions_of(required);
         let final_filters = ["not draining", "not avoided", "with a free CPU"];
         // The filters are "enrolled" and "connected", then the conditions, and then `final_filters`.
         let conditions_start = 2;
@@ -66,7 +66,7 @@ impl Explainer<'_> {
         let mut remaining_counts = alloc::vec![0u64; conditions_end + final_filters.len()];
         let mut listed_agents = Vec::new();
         for (id, agent) in self.agents.iter() {
-            let readiness = if self.scheduler.workers()[id].room_for(required) == 0 {
+            let readiness = if self.scheduler.fleet()[id].room_for(required) == 0 {
                 Readiness::Full
             } else if objection_to(id).is_some() {
                 Readiness::Avoided
@@ -105,7 +105,7 @@ impl Explainer<'_> {
 
     /// Returns the agents that cannot run a new job with this demand, each with the first filter that it fails.
     pub fn mismatches(&self, demand: &Demand) -> impl Iterator<Item = (AgentId, Mismatch)> {
-        let conditions = self.scheduler.workers().conditions_of(demand);
+        let conditions = self.scheduler.fleet().conditions_of(demand);
         // `codes[i]` is the mismatch of an agent whose last passed filter is `i`. One that passes them all has none.
         let mut codes = alloc::vec![Mismatch::Offline];
         codes.extend(conditions.iter().map(|condition| condition.code));
@@ -118,9 +118,9 @@ impl Explainer<'_> {
 
     /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.
     pub(super) fn first_unmet(&self, id: AgentId, required: &Demand) -> Option<String> {
-        let workers = self.scheduler.workers();
-        let conditions = workers.conditions_of(required);
-        let unmet = conditions.get(workers.passed_count(id, required, &conditions))?;
+        let fleet = self.scheduler.fleet();
+        let conditions = fleet.conditions_of(required);
+        let unmet = conditions.get(fleet.passed_count(id, required, &conditions))?;
         Some(match unmet.test {
             Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
             Test::Lacks(Refusal::Owner | Refusal::Project | Refusal::Submitter) => "consent".into(),
@@ -141,7 +141,7 @@ impl Explainer<'_> {
     ) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
         // Filter 0 is "enrolled" and filter 1 is "connected". The conditions follow.
-        let met_count = self.scheduler.workers().passed_count(id, demand, conditions);
+        let met_count = self.scheduler.fleet().passed_count(id, demand, conditions);
         if met_count != conditions.len() {
             return 1 + met_count;
         }

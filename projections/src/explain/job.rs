@@ -149,7 +149,7 @@ impl Explainer<'_> {
         let leased_count = job.running_count();
         let unit = unit_of(job);
         let phases = self.phases(id);
-        if let count @ 1.. = self.held_count(id) {
+        if let count @ 1.. = self.awaiting_verdict_count(id) {
             let headline = format!("The last tasks are running{phases}, apart from {count} that failed provisionally");
             return Why::new(Reason::Leased, None, headline);
         }

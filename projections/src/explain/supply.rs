@@ -6,7 +6,7 @@
 use super::{Explainer, Reason, Remedy, Why, time_left};
 use crate::agents::{Pool, PoolState};
 use crate::demand::Demand;
-use crate::rules::Obstacle;
+use crate::rules::UnmetRequirement;
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
@@ -86,7 +86,7 @@ impl Explainer<'_> {
     /// Returns who could run a project's shard whose agent has to take work for at least `stay_min`.
     pub fn supply(&self, project: ProjectId, demand: &Demand, stay_min: DurationMs) -> Supply {
         let is_usable = |id: &AgentId| {
-            self.agents[*id].accepts_work() && self.scheduler.workers()[*id].stays_for(stay_min, self.elapsed())
+            self.agents[*id].accepts_work() && self.scheduler.fleet()[*id].stays_for(stay_min, self.elapsed())
         };
         match self.agents_for(demand).filter(is_usable).take(2).count() {
             0 => {}
@@ -121,10 +121,10 @@ impl Explainer<'_> {
 
     /// Explains why none of the agents that accept work could run a shard.
     fn why_no_agent(&self, demand: &Demand, stay_min: DurationMs) -> Why {
-        let workers = self.scheduler.workers();
+        let fleet = self.scheduler.fleet();
         // No suitable agent accepts work, so any that is connected must be draining.
         let draining =
-            Vec::from_iter(self.agents_for(demand).filter(|id| workers[*id].stays_for(stay_min, self.elapsed())));
+            Vec::from_iter(self.agents_for(demand).filter(|id| fleet[*id].stays_for(stay_min, self.elapsed())));
         if !draining.is_empty() {
             let subject = if draining.len() == 1 { "The only matching agent is" } else { "All matching agents are" };
             let mut headline = format!("{subject} draining");
@@ -145,11 +145,12 @@ impl Explainer<'_> {
         if self.agents.iter().next().is_none() {
             return Why::new(Reason::NoAgents, None, "No agents are enrolled").suggesting([Remedy::InviteAgent]);
         }
-        let could_return = |id| workers.meets(id, demand) && !self.verification.trust().is_removed(id);
+        let could_return = |id| fleet.meets(id, demand) && !self.verification.trust().is_removed(id);
         if self.agents.connected().next().is_none() || self.agents.iter().any(|(id, _)| could_return(id)) {
             return Why::new(Reason::AllAgentsLost, None, "No eligible agent is connected");
         }
-        let Some(Obstacle { detail, remedies, requirement }) = Obstacle::find(self, demand, self.agents.connected())
+        let Some(UnmetRequirement { detail, remedies, requirement }) =
+            UnmetRequirement::find(self, demand, self.agents.connected())
         else {
             return Why::new(Reason::NoMatchingAgent, None, "No connected agent matches the requirements");
         };

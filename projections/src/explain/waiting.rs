@@ -11,7 +11,7 @@ use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, de
 use crate::demand::{Demand, Sharing};
 use crate::jobs::{Independence, Job, JobState};
 use crate::rules::{Objection, objections};
-use crate::scheduler::{JobWork, Passed, Room, Shortage, Stop};
+use crate::scheduler::{FreeCapacity, JobWork, Passed, Shortage, Stop};
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
@@ -90,7 +90,7 @@ impl Explainer<'_> {
             let shard = ShardId { job: id, shard };
             return Some(Why { next_shard: Some(shard), ..self.why_pending(shard, job, work, supplies) });
         }
-        if job.running_count() == 0 && self.held_count(id) > 0 {
+        if job.running_count() == 0 && self.awaiting_verdict_count(id) > 0 {
             let headline = "Waiting for a task that has failed provisionally to run on another agent";
             return Some(Why::new(Reason::AvoidingAgents, None, headline));
         }
@@ -145,14 +145,14 @@ impl Explainer<'_> {
             let headline = format!("The job's {} requeued {unit}s go first", work.requeued_count());
             return Why::new(Reason::NoFreeCpu, None, headline);
         }
-        let workers = self.scheduler.workers();
-        let Some(agent) = workers.first_with_room(demand, |_| true) else {
+        let fleet = self.scheduler.fleet();
+        let Some(agent) = fleet.first_with_room(demand, |_| true) else {
             let mut why = self.why_behind(id, job, work, busy);
             // A suspect shard may have crashed an agent, and so needs one to itself.
-            why.headline += &needs(demand, work.history(id.shard).setbacks.is_suspect(), unit);
+            why.headline += &needs(demand, work.history(id.shard).failed_attempts.is_suspect(), unit);
             return why;
         };
-        if self.scheduler.start_room(job) == 0 {
+        if self.scheduler.starts_left(job) == 0 {
             let headline = "The hub is starting many tasks at once, and assigns more as those get under way";
             return Why::new(Reason::TasksStarting, None, headline);
         }
@@ -168,7 +168,7 @@ impl Explainer<'_> {
         }
         let objection_to = objections(self.0, (id.job, id.shard), demand);
         if let Some(objection) = objection_to(agent)
-            && workers.first_with_room(demand, |other| objection_to(other).is_none()).is_none()
+            && fleet.first_with_room(demand, |other| objection_to(other).is_none()).is_none()
         {
             return self.why_avoiding(id.job, objection, unit);
         }
@@ -251,15 +251,15 @@ impl Explainer<'_> {
     /// Says what is ahead of a shard for which no agent has room. The sentence starts with `busy`.
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, busy: &str) -> Why {
         let queue = self.scheduler.queue();
-        // The queue is indexed by shape, which is what a shard requires of an agent apart from amounts. Look at who
-        // else waits with the shape of the job's next shard.
-        if let Some(shape) = queue.shapes_of(id.job).next() {
-            let first = queue.first(shape, &Room::UNLIMITED, &Passed::default());
+        // The queue is indexed by requirement class, which is what a shard requires of an agent apart from amounts.
+        // Look at who else waits with the requirement class of the job's next shard.
+        if let Some(requirement_class) = queue.requirement_classes_of(id.job).next() {
+            let first = queue.first(requirement_class, &FreeCapacity::UNLIMITED, &Passed::default());
             if first.is_some_and(|first| first.project != job.project()) {
                 let headline = format!("{busy}, and another project is ahead in the queue");
                 return Why::new(Reason::BehindOtherProjects, None, headline);
             }
-            if queue.jobs(shape, job.project()).any(|other| other != id.job) {
+            if queue.jobs(requirement_class, job.project()).any(|other| other != id.job) {
                 let headline = format!("{busy}, and the job shares capacity with other work of its project");
                 // The next higher priority doubles the job's share within its project.
                 let priority = job.submitted.priority;
@@ -294,19 +294,19 @@ impl Explainer<'_> {
             // before all of the jobs that wait for it have been failed.
             format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
         });
-        let mut parts: Vec<String> = descriptions.collect();
+        let mut entries: Vec<String> = descriptions.collect();
         if job.awaited.len() > NAMED_DEPENDENCIES_MAX {
-            parts.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
+            entries.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
         }
         let verb = if job.submitted.after.iter().any(|after| after.accepts_failure) { "finish" } else { "succeed" };
-        match parts.split_last() {
+        match entries.split_last() {
             Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to {verb}", others.join(", ")),
-            _ => format!("Waiting for {} to {verb}", parts.concat()),
+            _ => format!("Waiting for {} to {verb}", entries.concat()),
         }
     }
 
     /// Returns the number of a job's tasks that wait for the verdict on their provisional failures.
-    pub(super) fn held_count(&self, job: JobId) -> usize {
+    pub(super) fn awaiting_verdict_count(&self, job: JobId) -> usize {
         let Some(work) = self.scheduler.work(job) else { return 0 };
         self.scheduler.provisional_failures(job).filter(|failure| work.is_accepted(failure.lease.shard)).count()
     }

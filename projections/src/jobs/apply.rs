@@ -1,8 +1,8 @@
 //! State transitions of jobs.
 //!
 //! An *effect* is work that the leader does outside the rules, such as planning a stage or reducing the results to a
-//! document. A project's *load* is the sum of some counters over its unfinished jobs. `self.notes` holds what the
-//! current batch's decisions still have to handle. A *row* is the record of a task's final outcome.
+//! document. A project's *load* is the sum of some counters over its unfinished jobs. `self.pending_work` holds what
+//! the current batch's decisions still have to handle. A *row* is the record of a task's final outcome.
 
 use super::dependencies::Unmet;
 use super::{
@@ -209,7 +209,7 @@ impl Jobs {
             }
         });
         self.set_unfunded(id, true);
-        self.notes.planned.push(id);
+        self.pending_work.planned.push(id);
     }
 
     /// Records some of the tasks that a job reuses, and returns one row for each range, which refers to the earlier
@@ -265,8 +265,8 @@ impl Jobs {
     pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
         self.set_unfunded(id, false);
         self.update(id, |job| {
-            let empty_hold = Funding { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
-            job.funding.get_or_insert(empty_hold).amount.0 += price.0;
+            let no_funding = Funding { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
+            job.funding.get_or_insert(no_funding).amount.0 += price.0;
             let (_, stage) = job.current_stage();
             job.accumulator_bytes += stage.accumulator_bytes;
         });
@@ -411,7 +411,7 @@ impl Jobs {
         let [document, summary] = [&e.document, &e.summary].map(|bytes| bytes.as_deref().map(Into::into));
         let JobReduced { digest, bytes, .. } = *e;
         self.job_mut(e.job).result = Some(JobResult { digest, bytes, document, summary, reduced, unchecked_agents });
-        self.notes.reduced.push(e.job);
+        self.pending_work.reduced.push(e.job);
     }
 
     /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.
@@ -421,7 +421,7 @@ impl Jobs {
         self.set_deadline_indexed(id, false);
         self.with_failed_tasks.remove(&id);
         self.resolve_dependencies(id, state, now);
-        self.notes.ended.push(id);
+        self.pending_work.ended.push(id);
         self.update(id, |job| {
             job.state = state;
             job.ended = Some(now.index);
@@ -460,7 +460,7 @@ impl Jobs {
         assert!(was_settled, "only a settled job can retire");
         self.by_project.remove(&(job.project(), id));
         self.retired_max = self.retired_max.max(Some(id));
-        self.notes.deleted.remove(&id);
+        self.pending_work.deleted.remove(&id);
         job
     }
 

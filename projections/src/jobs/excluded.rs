@@ -1,4 +1,4 @@
-//! The agents that a job has excluded (set aside) from its tasks for a while, as its record names them.
+//! The agents that a job has excluded from its tasks for a while, as its record names them.
 
 use super::{Job, Jobs};
 use alloc::string::String;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of excluded agents that a job names.
 const NAMED_MAX: usize = 32;
 
-/// An agent that a job has set aside at some time.
+/// An agent that a job has excluded at some time.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct ExcludedAgent {
     pub agent: AgentId,
@@ -20,7 +20,7 @@ pub struct ExcludedAgent {
 }
 
 impl Job {
-    /// Returns the first agents that the job has set aside.
+    /// Returns the first agents that the job has excluded.
     pub fn excluded_agents(&self) -> &[ExcludedAgent] {
         self.tasks().map_or(&[], |tasks| &tasks.excluded)
     }

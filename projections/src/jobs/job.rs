@@ -216,7 +216,7 @@ impl Job {
     }
 
     /// Returns whether the job starts no shards until someone resumes it, or makes room for its files.
-    pub fn is_held_back(&self) -> bool {
+    pub fn is_paused_or_over_quota(&self) -> bool {
         self.paused.is_some() || self.blob_quota.is_awaited
     }
 
@@ -304,7 +304,8 @@ impl Job {
 
     /// Returns whether an effect's outcome counts only after its `effect.started`, which fences off earlier tries.
     ///
-    /// An unverified job of tasks mostly needs no fence, because nothing that its effects read can change while they are due.
+    /// An unverified job of tasks mostly needs no fence, because nothing that its effects read can change while they
+    /// are due.
     pub fn needs_start_of(&self, effect: EffectId) -> bool {
         if self.is_verifiable() || self.running.is_some() {
             return true;
@@ -318,7 +319,8 @@ impl Job {
         self.reused.tasks.count().min(self.shard_count)
     }
 
-    /// Returns the number of planned tasks that an imported recheck has left out. They count as folded, but have no rows.
+    /// Returns the number of planned tasks that an imported recheck has left out. They count as folded, but have no
+    /// rows.
     pub fn skipped_count(&self) -> u64 {
         let Some(recheck) = &self.submitted.recheck else { return 0 };
         self.shard_count.saturating_sub(recheck.tasks.len() as u64)
@@ -427,7 +429,7 @@ impl Job {
     }
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.
-    pub fn concurrency_room(&self) -> Option<u64> {
+    pub fn concurrency_left(&self) -> Option<u64> {
         Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.running_count()))
     }
 
@@ -474,7 +476,8 @@ impl Job {
         self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }
 
-    /// Returns whether the shards of a stage may read or write blobs. If not, their payloads and results are all there is.
+    /// Returns whether the shards of a stage may read or write blobs. If not, their payloads and results are all there
+    /// is.
     pub fn uses_blobs(&self, stage: &Stage, adapter: &dyn Adapter) -> bool {
         self.has_tasks()
             || !self.submitted.inputs.is_empty()

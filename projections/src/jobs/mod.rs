@@ -11,7 +11,7 @@ mod excluded;
 mod execution;
 mod job;
 mod lineage;
-mod notes;
+mod pending_work;
 mod progress;
 mod reused;
 mod rows;
@@ -43,7 +43,7 @@ use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::{DurationMs, EffectId, Elapsed, EventIndex, JobId, ProjectId, Timestamp};
-use notes::Notes;
+use pending_work::PendingWork;
 use serde::{Deserialize, Serialize};
 
 /// How long after its end a job retires, unless an operator has changed that.
@@ -104,11 +104,11 @@ pub struct Jobs {
     /// The highest id of any job that has retired.
     retired_max: Option<JobId>,
     #[serde(skip)]
-    notes: Notes,
+    pending_work: PendingWork,
 }
 
 impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, deadline_dates,
-    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max } except notes);
+    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max } except pending_work);
 
 impl Index<JobId> for Jobs {
     type Output = Job;

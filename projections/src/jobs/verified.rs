@@ -27,7 +27,7 @@ pub enum Independence {
     Run,
 }
 
-/// A task whose copies have disagreed.
+/// A task whose results have disagreed.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Dispute {
     pub task: ShardIndex,
@@ -60,7 +60,7 @@ pub(crate) enum Check {
     Passed,
     /// Too few independent machines could run the task.
     Skipped,
-    /// The copies agree, but have produced nothing that is compared.
+    /// The agents agree, but have produced nothing that is compared.
     Empty,
 }
 
@@ -71,7 +71,7 @@ pub struct CheckCounts {
     pub disputed: u64,
     /// Checks that were due, but that too few independent machines could carry out.
     pub skipped: u64,
-    /// Tasks whose copies have produced nothing that is compared.
+    /// Tasks whose attempts have produced nothing that is compared.
     pub empty: u64,
 }
 
@@ -81,7 +81,7 @@ pub struct CheckCounts {
 pub struct TaskVerification {
     pub independence: Independence,
     pub counts: CheckCounts,
-    /// Whether any task's copies were compared across classes of CPU.
+    /// Whether any task's results were compared across classes of CPU.
     pub has_mixed_classes: bool,
     /// The agents that have lost a dispute. They take no further part in the job.
     pub outvoted: Vec<AgentId>,

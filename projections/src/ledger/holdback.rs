@@ -87,7 +87,8 @@ pub struct Review {
     /// The task that opened the review, the agent's time for it, and that of the fastest correct copy.
     pub task: ShardId,
     pub ran: DurationMs,
-    pub copy_ran: DurationMs,
+    #[serde(rename = "copy_ran")]
+    pub verifier_ran: DurationMs,
 }
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]

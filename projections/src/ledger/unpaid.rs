@@ -37,7 +37,7 @@ impl Ledger {
         &self.refunds
     }
 
-    pub(crate) fn clear_notes(&mut self) {
+    pub(crate) fn clear_pending_work(&mut self) {
         self.unpaid.clear();
         self.refunds.clear();
     }

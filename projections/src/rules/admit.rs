@@ -94,7 +94,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             not_removed(e.agent)?;
             world.cluster.require_member(e.node)?;
             world.agents.admit(event, at)?;
-            world.scheduler.workers().admit_class(e)
+            world.scheduler.fleet().admit_class(e)
         }
         Event::AgentsObserved(e) => world.cluster.require_member(e.node).and_then(|_| world.agents.admit(event, at)),
 

@@ -68,7 +68,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ProjectConsentSet(e) => super::consent::set(world, e),
         Event::UserConsentSet(e) => super::consent::set_of_user(world, e),
         Event::ProjectDeleted(e) => {
-            world.scheduler.workers_mut().forget_project(e.project);
+            world.scheduler.fleet_mut().forget_project(e.project);
             world.verification.forget_project(e.project);
             world.tenants.apply(event, now.index);
             credits::apply(world, event, adapters);
@@ -110,7 +110,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.mark_reachable(e.node);
         }
         Event::AgentClaimed(e) => {
-            world.scheduler.workers_mut().set_owner(e.agent, e.user, &world.agents[e.agent].capabilities)
+            world.scheduler.fleet_mut().set_owner(e.agent, e.user, &world.agents[e.agent].capabilities)
         }
         Event::AgentDrained(e) => {
             let key = by.and_then(|by| world.tenants.key(by.key?));
@@ -124,7 +124,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentRejected(_) => world.agents.apply(event, now),
         Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
         Event::AgentLost(e) => agents::lost(world, e),
-        Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
+        Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.fleet_mut().observe(seen)),
 
         Event::PoolPolled(e) => world.agents.pools_mut().record_poll(e, now),
         Event::PoolDeferred(PoolDeferred { pool, .. })
@@ -168,7 +168,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::TaskSettled(e) => tasks::verdicts::settled(world, e, adapters),
         Event::AgentExcluded(e) => tasks::consequences::excluded(world, e),
         Event::AgentReadmitted(e) => tasks::consequences::readmitted(world, e),
-        Event::AgentCleared(e) => world.scheduler.workers_mut().clear_outvoted(e.project, e.agent),
+        Event::AgentCleared(e) => world.scheduler.fleet_mut().clear_outvoted(e.project, e.agent),
 
         Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
         Event::TasksReused(e) => tasks::reuse::apply_part(world, e),
@@ -236,7 +236,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         jobs::funding::refresh_job(world, job);
         jobs::funding::refresh_escrow(world, job);
         // The event may have taken the job to its `max_concurrency`, or back below it.
-        if world.jobs[job].concurrency_room().is_some() {
+        if world.jobs[job].concurrency_left().is_some() {
             world.scheduler.update_job(job, &world.jobs[job], &world.cluster);
         }
         jobs::retirement::refresh(world, job);

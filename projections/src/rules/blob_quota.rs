@@ -13,7 +13,7 @@ use forge_event::{JobId, ProjectId};
 /// Stops or resumes a project's jobs. Call it after each of the project's events, with the job that the event names.
 pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>, adapters: &dyn Adapters) {
     let was_full = world.tenants[project].is_blob_quota_full;
-    let room = world.tenants.blob_room(project, None);
+    let room = world.tenants.blob_quota_left(project, None);
     let is_full = room.bytes == 0 || room.blobs == 0;
     // A change concerns all of the project's jobs. Otherwise only the event's own job may have to start waiting.
     if is_full != was_full {

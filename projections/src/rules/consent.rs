@@ -13,7 +13,7 @@ const ALLOWED_PROVIDERS_MAX: usize = 1024;
 pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsentSet) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     world.agents.require_provider(e.provider)?;
-    let others = world.scheduler.workers().allowed_providers(e.project).filter(|provider| *provider != e.provider);
+    let others = world.scheduler.fleet().allowed_providers(e.project).filter(|provider| *provider != e.provider);
     ensure(others.count() < ALLOWED_PROVIDERS_MAX, || Rejection::QuotaExceeded {
         detail: alloc::format!("project {} already allows {ALLOWED_PROVIDERS_MAX} providers", e.project),
     })
@@ -22,14 +22,14 @@ pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsen
 /// Checks that an agent which an administrator clears has been outvoted in the project.
 pub(super) fn admit_clearing(world: &World, by: Option<&RequestOrigin>, e: &AgentCleared) -> Admitted {
     world.tenants.require_access(by, e.project)?;
-    ensure(world.scheduler.workers().outvoted_in(e.project, e.agent).is_some(), || {
+    ensure(world.scheduler.fleet().outvoted_in(e.project, e.agent).is_some(), || {
         Rejection::invalid_transition("clear the agent", "it is not outvoted in this project")
     })
 }
 
 /// Records a project's consent. If it is withdrawn, the provider's agents lose the tasks that they hold.
 pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
-    world.scheduler.workers_mut().set_consent(e);
+    world.scheduler.fleet_mut().set_consent(e);
     if !e.is_allowed {
         withdraw(world, e.provider, world.jobs.of_project_from(e.project, JobId(0)).collect());
     }
@@ -44,7 +44,7 @@ pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &AgentCl
 
 /// Records a user's consent, like [`set`].
 pub(super) fn set_of_user(world: &mut World, e: &UserConsentSet) {
-    world.scheduler.workers_mut().set_user_consent(e);
+    world.scheduler.fleet_mut().set_user_consent(e);
     if !e.is_allowed {
         let jobs = world.jobs.iter().filter(|(_, job)| job.in_place().is_some_and(|folder| folder.user == e.user));
         withdraw(world, e.provider, jobs.map(|(id, _)| id).collect());

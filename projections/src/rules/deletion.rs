@@ -7,7 +7,7 @@
 
 use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::tenants::{Blob, UNCLAIMED_TIME_MAX};
+use crate::tenants::{Blob, PIN_TIME_MAX};
 use crate::world::{RetiredChange, World};
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -18,7 +18,7 @@ use forge_event::{
 };
 
 /// Maximum number of jobs that are named as the reason why a blob cannot be deleted.
-const HOLDERS_NAMED_MAX: usize = 10;
+const REFERRERS_NAMED_MAX: usize = 10;
 
 impl World {
     /// Returns how long a project's finished jobs and unused uploads are kept, or `None` for no limit.
@@ -38,15 +38,15 @@ impl World {
         self.retention_of(project).map(|period| start.after(period))
     }
 
-    /// Returns when an upload expires unless a job holds it, or `None` for never.
+    /// Returns when an upload expires unless a job references it, or `None` for never.
     pub fn expiry_of_blob(&self, project: ProjectId, blob: &Blob) -> Option<Timestamp> {
         let retention_end = self.expiry_of(project, blob.used_at);
         if blob.is_uploaded {
             return retention_end;
         }
         // An implicit upload is kept only briefly, for a job to refer to it.
-        let unclaimed_end = blob.used_at.after(UNCLAIMED_TIME_MAX);
-        Some(retention_end.map_or(unclaimed_end, |end| end.min(unclaimed_end)))
+        let pin_end = blob.used_at.after(PIN_TIME_MAX);
+        Some(retention_end.map_or(pin_end, |end| end.min(pin_end)))
     }
 
     /// Returns whether the time that [`World::expiry_of`] gives has come by `at`.
@@ -79,21 +79,21 @@ fn check_requested_or_expired(
     })
 }
 
-/// Checks that a blob's deletion is requested or due, and that no job holds it.
+/// Checks that a blob's deletion is requested or due, and that no job references it.
 pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
     let blobs = world.tenants.blobs();
     let action = "delete the blob";
     let blob = blobs.usable(e.project, &e.digest).ok_or_else(|| Rejection::not_found(format!("blob {}", e.digest)))?;
     check_requested_or_expired(world, by, e.project, world.expiry_of_blob(e.project, blob), at)?;
-    let reasons = describe_holders(world, blobs.holders(e.project, &e.digest));
+    let reasons = describe_referrers(world, blobs.referrers(e.project, &e.digest));
     ensure(reasons.is_empty(), || Rejection::invalid_transition(action, reasons.join(". Also, ")))
 }
 
-/// Returns the reasons why the jobs in `holders` keep a blob from being deleted, each with its remedy. The list is
-/// empty if no job holds the blob.
-fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> Vec<String> {
+/// Returns the reasons why the jobs in `referrers` keep a blob from being deleted, each with its remedy. The list is
+/// empty if no job references the blob.
+fn describe_referrers(world: &World, mut referrers: impl Iterator<Item = JobId>) -> Vec<String> {
     let (unfinished, finished): (Vec<JobId>, Vec<JobId>) =
-        holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.unfinished(*job).is_some());
+        referrers.by_ref().take(REFERRERS_NAMED_MAX).partition(|job| world.jobs.unfinished(*job).is_some());
     let list = |jobs: &[JobId]| jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ");
     let mut reasons = Vec::new();
     match &unfinished[..] {
@@ -106,7 +106,7 @@ fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> 
         [job] => reasons.push(format!("it belongs to job {job}; delete that job first")),
         jobs => reasons.push(format!("it belongs to jobs {}; delete those jobs first", list(jobs))),
     }
-    if holders.next().is_some() {
+    if referrers.next().is_some() {
         reasons.push("more jobs hold it than are named here".into());
     }
     reasons

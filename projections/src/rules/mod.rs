@@ -54,7 +54,7 @@ mod users;
 
 pub use base::candidates::Objection;
 pub use base::decider::Agenda;
-pub(crate) use base::obstacle::Obstacle;
+pub(crate) use base::unmet_requirement::UnmetRequirement;
 pub(crate) use builtin::pricing::{stage_cost, stage_price};
 pub use deletion::undeletable;
 pub use execution::recall_results;
@@ -207,8 +207,8 @@ impl World {
         self.cluster.timeline_mut().advance(now);
         self.at = now.at;
         self.batch.begin(salt, EventIndex(self.head.events));
-        // Notes are what the previous batch's events left for that batch's decisions to do.
-        self.clear_notes();
+        // Pending work is what the previous batch's events left for that batch's decisions to do.
+        self.clear_pending_work();
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         self.scheduler.end_shortages(now.elapsed);
         self.scheduler.expire_starts(now.elapsed);

@@ -128,7 +128,7 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
             }
             // A key of such a user can run commands in that user's own account on a machine, or read their stored
             // environments.
-            if other_user.is_some_and(|user| world.scheduler.workers().runs_in_place(user)) {
+            if other_user.is_some_and(|user| world.scheduler.fleet().runs_in_place(user)) {
                 return Some("that user runs jobs in place, so only an operator can give them a new key".into());
             }
             missing_scope_in(&e.scopes).or_else(|| missing_scope_of_user(other_user?))

@@ -23,7 +23,7 @@ impl Scheduler {
         if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {
             return;
         }
-        self.workers.update(agent, |worker| worker.set_aside(grant.reserved, grant.gpus, reported));
+        self.fleet.update(agent, |record| record.set_aside(grant.reserved, grant.gpus, reported));
         let assigned = grant.assigned;
         let grant = self.leases.granted_mut(agent, assigned).expect("the grant is live");
         grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
@@ -58,9 +58,9 @@ impl Scheduler {
         let mut memory_bytes = 0;
         if self.is_set_aside(agent, lease) {
             let needed_bytes = build_memory_bytes(job.demand(lease.shard).resources().memory_bytes);
-            memory_bytes = needed_bytes.min(self.workers[agent].free().memory_bytes);
+            memory_bytes = needed_bytes.min(self.fleet[agent].free().memory_bytes);
         }
-        self.workers.update(agent, |worker| worker.reserved.memory_bytes += memory_bytes);
+        self.fleet.update(agent, |record| record.reserved.memory_bytes += memory_bytes);
         self.attempts
             .observe(lease, Observed { build_memory_bytes: Some(memory_bytes), built: unbilled, at: now, ..seen });
     }
@@ -72,7 +72,7 @@ impl Scheduler {
 
     /// Returns whether any of an agent's leases of a job is set aside.
     pub fn is_building(&self, agent: AgentId, job: JobId) -> bool {
-        self.workers[agent].set_aside_count > 0
+        self.fleet[agent].set_aside_count > 0
             && self.leases.of(agent).iter().any(|grant| grant.job == job && !grant.set_aside.is_empty())
     }
 

@@ -32,13 +32,17 @@ pub struct AgentClass {
 }
 
 impl AgentClass {
-    /// Returns the class of a provider's agent. `claimant` is the user who has vouched for the agent, and counts as its
-    /// owner only if the agent names the same user.
-    pub(super) fn of(capabilities: &Capabilities, provider: ProviderId, claimant: Option<UserId>) -> AgentClass {
+    /// Returns the class of a provider's agent. `registered_owner` is the user who has vouched for the agent, and
+    /// counts as its owner only if the agent names the same user.
+    pub(super) fn of(
+        capabilities: &Capabilities,
+        provider: ProviderId,
+        registered_owner: Option<UserId>,
+    ) -> AgentClass {
         let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, features, .. } =
             capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
-        let owner = if claimant == commands.named_owner() { claimant } else { None };
+        let owner = if registered_owner == commands.named_owner() { registered_owner } else { None };
         let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
         let only_verifies = features.as_ref().is_some_and(|features| features.contains(Features::VERIFY_ONLY));
         AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies, owner }

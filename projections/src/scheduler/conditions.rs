@@ -10,7 +10,7 @@
 //! that an agent's release knows. Tasks run *in place* if they work directly in the submitter's folder. An agent is
 //! *outvoted* if independent machines have agreed on another result than its own.
 
-use super::{AgentClass, Refusal, Workers};
+use super::{AgentClass, Fleet, Refusal};
 use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::String;
@@ -44,7 +44,7 @@ pub(crate) enum Test {
     Lacks(Refusal),
 }
 
-impl Workers {
+impl Fleet {
     /// Splits a demand into its conditions, starting with consent.
     ///
     /// Users are told the first condition that fails, so the order matters. Conditions that no agent can fail are

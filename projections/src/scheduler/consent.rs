@@ -5,11 +5,11 @@
 //!
 //! A *class* is a group of agents with the same capabilities. A task runs *in place* if it works directly in the
 //! submitter's folder, with that user's environment. Unless the agent is the submitter's own, that also needs the
-//! submitter's consent. A task is *verified* if copies on other agents check its result. An agent is *outvoted* if
+//! submitter's consent. A task is *verified* if spot checks on other agents check its result. An agent is *outvoted* if
 //! independent machines have agreed on another result than its own, and the project then gives it only verified tasks
 //! for a while.
 
-use super::{AgentClass, Scheduler, Workers};
+use super::{AgentClass, Fleet, Scheduler};
 use crate::cluster::Deadline;
 use crate::demand::Demand;
 use crate::jobs::Jobs;
@@ -54,7 +54,7 @@ pub struct Outvoted {
     pub agreements_left: u8,
 }
 
-impl Workers {
+impl Fleet {
     /// Returns the providers that a project has allowed to run its tasks, in ascending order.
     pub fn allowed_providers(&self, project: ProjectId) -> impl Iterator<Item = ProviderId> {
         self.allowed_providers.of(project).copied()
@@ -159,7 +159,7 @@ impl Workers {
     }
 
     /// Returns whether an agent's own record keeps it from shards that its class could run.
-    pub(super) fn is_barred(&self, id: AgentId, demand: &Demand) -> bool {
+    pub(super) fn is_excluded_or_restricted(&self, id: AgentId, demand: &Demand) -> bool {
         demand.excludes(id) || self.needs_checks(id, demand)
     }
 
@@ -192,7 +192,7 @@ impl Scheduler {
         // Some refusals block only new leases, and leave running ones alone: being quarantined or outvoted, and a
         // missing volume or folder, whose file server may only be slow. The first task's demand stands for the job's.
         let is_refused = |id: &JobId| {
-            self.workers.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| {
+            self.fleet.refusal(agent, &jobs[*id].demand(0)).is_some_and(|refusal| {
                 !matches!(refusal, Refusal::Quarantine | Refusal::Outvoted | Refusal::Volume | Refusal::Folder)
             })
         };

@@ -23,7 +23,8 @@ const BACKOFF_MS_MAX: u64 = 30_000;
 /// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that
 /// happens.
 const PROGRESS_MIN: DurationMs = DurationMs(60_000);
-/// A task runs alone once this many agents in a row have vanished with it, so that its neighbours do not share its fate.
+/// A task runs alone once this many agents in a row have vanished with it, so that its neighbours do not share its
+/// fate.
 const VANISHED_SUSPECT_MIN: u16 = 7;
 /// A task is abandoned once this many agents in a row have vanished with it.
 const VANISHED_MAX: u16 = 10;
@@ -59,7 +60,8 @@ pub struct History {
     #[serde(rename = "claims")]
     pub reports: ReportedOutcomes,
     has_seen_crash: bool,
-    pub setbacks: Setbacks,
+    #[serde(rename = "setbacks")]
+    pub failed_attempts: FailedAttempts,
     /// Whether the shard has reached [`SHARED_SHORTAGES_MAX`].
     #[serde(default)]
     is_often_short: bool,
@@ -67,14 +69,14 @@ pub struct History {
 
 /// Where and how a shard has gone wrong since its last result. Each list starts with its most recent entry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
-pub struct Setbacks {
+pub struct FailedAttempts {
     /// The agents that have failed the shard.
     pub failed_by: Vec<AgentId>,
     /// The agents that have crashed while they were running the shard.
     pub crashed: Vec<AgentId>,
     /// The attempts that were lost with their agents, which may yet return or report a crash.
     pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
-    /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
+    /// The number of attempts that ran out of time. Each one doubles the timeout of the next.
     pub overruns: u32,
     /// The number of agents in a row that have vanished with a task unannounced, and have not returned with it.
     #[serde(default)]
@@ -104,7 +106,13 @@ pub(super) static EMPTY: History = History {
     preferred_agent: None,
     reports: ReportedOutcomes::NONE,
     has_seen_crash: false,
-    setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0, vanished_count: 0 },
+    failed_attempts: FailedAttempts {
+        failed_by: Vec::new(),
+        crashed: Vec::new(),
+        lost: Vec::new(),
+        overruns: 0,
+        vanished_count: 0,
+    },
     is_often_short: false,
 };
 
@@ -126,7 +134,7 @@ impl History {
 
     /// Returns whether the shard's next attempt needs an agent to itself.
     pub(crate) fn runs_alone(&self) -> bool {
-        self.setbacks.is_suspect() || self.is_often_short
+        self.failed_attempts.is_suspect() || self.is_often_short
     }
 
     /// Turns the demand of the shard's first attempt into that of its next: with more memory and disk space if it has
@@ -157,14 +165,14 @@ impl History {
         }
         self.last_attempt = self.last_attempt.max(attempt);
         match reason {
-            RequeueReason::Revoked => remember(&mut self.setbacks.lost, (agent, attempt)),
-            RequeueReason::Expired => self.setbacks.overruns += 1,
+            RequeueReason::Revoked => remember(&mut self.failed_attempts.lost, (agent, attempt)),
+            RequeueReason::Expired => self.failed_attempts.overruns += 1,
             // After the program itself has failed, the next attempt gets the whole time limit again.
             RequeueReason::TaskFailed => self.used_time = DurationMs(0),
             _ => {}
         }
         if ending.next.avoids_agent() {
-            remember(&mut self.setbacks.failed_by, agent);
+            remember(&mut self.failed_attempts.failed_by, agent);
         }
         if !ending.next.has_backoff() {
             return DurationMs(0);
@@ -182,10 +190,10 @@ impl History {
     /// Tasks are sandboxed, and shards of built-in kinds are not. A task avoids the agent from the first crash on.
     pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
         if self.has_seen_crash || !is_sandboxed {
-            remember(&mut self.setbacks.crashed, agent);
+            remember(&mut self.failed_attempts.crashed, agent);
         }
         if is_sandboxed {
-            remember(&mut self.setbacks.failed_by, agent);
+            remember(&mut self.failed_attempts.failed_by, agent);
         }
         self.has_seen_crash = true;
     }
@@ -210,7 +218,7 @@ impl History {
     }
 }
 
-impl Setbacks {
+impl FailedAttempts {
     /// Returns whether the shard may have crashed an agent, and therefore runs alone.
     pub fn is_suspect(&self) -> bool {
         !self.crashed.is_empty() || self.vanished_count >= VANISHED_SUSPECT_MIN

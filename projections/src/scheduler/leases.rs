@@ -9,8 +9,7 @@
 //! A grant's deadline is the end of its current *term*. From the middle of the term, the grant is renewed if the agent
 //! reports that it is still working on it. No term extends past the attempt's *timeout* ([`Grant::limit`]), except
 //! during a storage outage. When the agent disconnects, the deadline is cut short to the end of a *grace period*, if
-//! that is earlier. These times are on the lease clock ([`Deadline`]), which stops during outages of the hub. The code
-//! calls the time up to the timeout the attempt's *allowance*.
+//! that is earlier. These times are on the lease clock ([`Deadline`]), which stops during outages of the hub.
 //!
 //! The `terms` module computes the durations. A grant's *size* is its expected run time or, if that is more, its age.
 //!
@@ -67,7 +66,8 @@ pub struct Grant {
     /// Whether the job's shards are tasks.
     pub(super) are_tasks: bool,
     /// The number of leases that the agent held right after the assignment.
-    pub held: u32,
+    #[serde(rename = "held")]
+    pub leased_count: u32,
     /// What each lease reserves on the agent. Nothing if the shards were prefetched, unless they are tasks that
     /// have turned out to be long.
     pub reserved: Resources,
@@ -79,7 +79,7 @@ pub struct Grant {
     pub deadline: Deadline,
     /// When the leases become due for renewal: the middle of the current term.
     pub(super) renew_at: Deadline,
-    /// The end of the attempt's allowance, beyond which the leases are not renewed.
+    /// The end of the attempt's timeout, beyond which the leases are not renewed.
     pub limit: Deadline,
     /// The event that withdrew the consent to these tasks, which are about to be revoked.
     pub withdrawn: Option<EventIndex>,
@@ -135,17 +135,18 @@ pub(super) struct Released {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Leases {
     /// Each agent's grants, oldest first. An idle agent keeps its entry.
-    held: CowMap<AgentId, Arc<Vec<Grant>>>,
+    #[serde(rename = "held")]
+    grants: CowMap<AgentId, Arc<Vec<Grant>>>,
     by_job: CowMap<(JobId, EventIndex), AgentId>,
     by_deadline: CowMap<(Deadline, EventIndex), AgentId>,
 }
 
-impl_root!(Leases { held, by_job, by_deadline });
+impl_root!(Leases { grants, by_job, by_deadline });
 
 impl Leases {
     /// Returns an agent's grants, oldest first.
     pub fn of(&self, agent: AgentId) -> &[Grant] {
-        self.held.get(&agent).map_or(&[], |grants| grants.as_slice())
+        self.grants.get(&agent).map_or(&[], |grants| grants.as_slice())
     }
 
     /// Returns the grant under which an agent holds a lease.
@@ -168,7 +169,7 @@ impl Leases {
 
     /// Returns all grants with their agents.
     pub fn iter(&self) -> impl Iterator<Item = (AgentId, &Grant)> {
-        self.held.iter().flat_map(|(agent, grants)| grants.iter().map(|grant| (*agent, grant)))
+        self.grants.iter().flat_map(|(agent, grants)| grants.iter().map(|grant| (*agent, grant)))
     }
 
     /// Returns what is left of the grant that a `shard.assigned` event created.
@@ -194,17 +195,17 @@ impl Leases {
     pub(super) fn add(&mut self, agent: AgentId, grant: Grant) {
         self.by_job.insert((grant.job, grant.assigned), agent);
         self.by_deadline.insert((grant.deadline, grant.assigned), agent);
-        Arc::make_mut(self.held.get_or_default(agent)).push(grant);
+        Arc::make_mut(self.grants.get_or_default(agent)).push(grant);
     }
 
     /// Drops the entry of an agent that holds no leases.
     pub(super) fn forget_agent(&mut self, agent: AgentId) {
-        self.held.remove(&agent);
+        self.grants.remove(&agent);
     }
 
     /// Returns a grant for a change that leaves its deadline as it is.
     pub(super) fn granted_mut(&mut self, agent: AgentId, assigned: EventIndex) -> Option<&mut Grant> {
-        let grants = Arc::make_mut(self.held.get_mut(&agent)?);
+        let grants = Arc::make_mut(self.grants.get_mut(&agent)?);
         let index = grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok()?;
         Some(&mut grants[index])
     }
@@ -215,9 +216,9 @@ impl Leases {
         }
     }
 
-    /// Adds to the allowance of a grant, which is due for renewal from `now` on.
+    /// Adds to the timeout of a grant, which is due for renewal from `now` on.
     pub(super) fn add_to_limit(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
-        let grants = Arc::make_mut(self.held.get_or_default(agent));
+        let grants = Arc::make_mut(self.grants.get_or_default(agent));
         if let Some(grant) = grants.iter_mut().find(|grant| grant.assigned == assigned && grant.withdrawn.is_none()) {
             grant.limit = Deadline(grant.limit.0.saturating_add(extra.0));
             // Allow a renewal at once. The old limit may have shortened the current term, so that the lease would
@@ -228,7 +229,7 @@ impl Leases {
 
     /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
-        let Some(grants) = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()) else { return };
+        let Some(grants) = self.grants.get_mut(&agent).filter(|grants| !grants.is_empty()) else { return };
         for grant in Arc::make_mut(grants) {
             let old_deadline = grant.deadline;
             change(grant);
@@ -249,7 +250,7 @@ impl Leases {
         shards: &Runs,
         mut on_change: impl FnMut(&Grant, u64, u64),
     ) {
-        let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
+        let Some(grants) = self.grants.get_mut(&agent).map(Arc::make_mut) else { return };
         // The shards can be spread over several grants. Once all have been found, the other grants are left alone.
         let mut remaining_count = shards.count();
         grants.retain_mut(|grant| {

@@ -1,7 +1,7 @@
 //! The life cycle of a lease: its grant and its end.
 //!
 //! A *lease* is one agent's right to make one attempt at one shard, and a *grant* is the set of leases from one
-//! assignment. A lease normally *reserves* its shard's resources on the agent, whose record is a `Worker`. Further
+//! assignment. A lease normally *reserves* its shard's resources on the agent, whose record is a `FleetAgent`. Further
 //! terms in this file:
 //!
 //! * A *task* is a shard that runs the client's own program. Short tasks can share one lease, as a *batch*.
@@ -19,9 +19,9 @@
 //! Deadlines are on the *lease clock*, which stops during the hub's outages. `Cluster::deadline` converts a date to a
 //! reading of that clock. Callbacks such as `because` collect the earlier events that caused the current one.
 
-use super::Worker;
+use super::FleetAgent;
 use super::leases::Released;
-use super::notes::{EndedLease, LostRace};
+use super::pending_work::{EndedLease, LostRace};
 use super::terms::{Terms, halfway};
 use super::timing::Sample;
 use super::{Grant, Scheduler};
@@ -96,7 +96,7 @@ impl Scheduler {
         let work = self.work.get_mut(&e.job).expect("only shards of unfinished jobs are assigned");
         // Only a shard that has been requeued has a `wait`.
         let is_first_attempt = e.role == Role::Work && work.wait(first_shard).is_none();
-        let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first_shard));
+        let reserved = self.fleet[e.agent].reservation_for(&work.demand(job, first_shard));
         work.last_attempt = work.last_attempt.max(e.attempt);
         // If this assignment gives a reconnected agent its interrupted attempt back, take the record of that attempt,
         // so that the new lease keeps the original start time.
@@ -106,24 +106,24 @@ impl Scheduler {
 
         let are_tasks = job.has_tasks();
         assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
-        let worker = &self.workers[e.agent];
+        let agent = &self.fleet[e.agent];
         // A restored attempt keeps the GPUs on which it may still be running.
         let gpus =
-            restored.as_ref().map_or_else(|| worker.gpu_load.choose(worker.capacity, reserved), |attempt| attempt.gpus);
-        self.workers.update(e.agent, |worker| {
+            restored.as_ref().map_or_else(|| agent.gpu_load.choose(agent.capacity, reserved), |attempt| attempt.gpus);
+        self.fleet.update(e.agent, |agent| {
             // An agent that had no tasks until now must not be able to bill for the time in which it was idle.
             if are_tasks && restored.is_none() {
-                worker.drop_idle_time(now.clocks());
+                agent.drop_idle_time(now.clocks());
             }
-            worker.take_leases(e.job, count, reserved, are_tasks);
-            worker.gpu_load.add(gpus, reserved);
+            agent.take_leases(e.job, count, reserved, are_tasks);
+            agent.gpu_load.add(gpus, reserved);
         });
         // A lease lasts for one term at a time, and becomes due for renewal in the middle of it.
         let mut renew_at = halfway(cluster, now.at, terms.first_term(cluster));
         if are_tasks && reserved == Resources::NONE {
             // These tasks were sent ahead without a reservation because they seemed short. Make the renewal due early:
             // if the agent still has them by then, the hub learns that they are long and occupy their CPUs.
-            let prefetch_timeout = job.task_times().prefetch_timeout(self.workers[e.agent].link);
+            let prefetch_timeout = job.task_times().prefetch_timeout(self.fleet[e.agent].link);
             renew_at = renew_at.min(cluster.deadline(now.at.after(prefetch_timeout)));
         }
         let grant = Grant {
@@ -134,13 +134,13 @@ impl Scheduler {
             number: self.attempt_number(first_lease, e.role),
             role: e.role,
             are_tasks,
-            held: self.workers[e.agent].leases,
+            leased_count: self.fleet[e.agent].leases,
             reserved,
             gpus,
             expected: terms.expected,
             deadline: cluster.deadline(e.deadline),
             renew_at,
-            limit: cluster.deadline(now.at.after(terms.allowance)),
+            limit: cluster.deadline(now.at.after(terms.timeout)),
             withdrawn: None,
             shards: e.shards.clone(),
             set_aside: Runs::default(),
@@ -161,7 +161,7 @@ impl Scheduler {
         if !are_tasks {
             self.locality.record_download(job, first_shard, e.agent);
         }
-        self.locality.record_assignment(e.job, self.workers.region_of(e.agent), count);
+        self.locality.record_assignment(e.job, self.fleet.region_of(e.agent), count);
         is_first_attempt
     }
 
@@ -204,7 +204,7 @@ impl Scheduler {
     /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
     pub fn prefetch_timeout(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
         let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
-        if is_prefetched { Some(job.task_times().prefetch_timeout(self.workers[agent].link)) } else { None }
+        if is_prefetched { Some(job.task_times().prefetch_timeout(self.fleet[agent].link)) } else { None }
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
@@ -216,7 +216,7 @@ impl Scheduler {
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
             let Some(work) = self.work.get(&grant.job) else { continue };
             let per_lease = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
-            self.workers.update(agent, |worker| worker.reserve(grant.active_count(), per_lease));
+            self.fleet.update(agent, |record| record.reserve(grant.active_count(), per_lease));
             reservations.insert(grant.assigned, per_lease);
         }
         if !reservations.is_empty() {
@@ -290,16 +290,16 @@ impl Scheduler {
             let threshold_ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
             return grant.assigned_at.elapsed.after(DurationMs(threshold_ms.max(min_ms)));
         }
-        let worker = &self.workers[agent];
+        let record = &self.fleet[agent];
         let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
         // The cost model's time for one shard, corrected by the timing profile of the agent's CPU class.
         let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
         let is_prefetched = grant.reserved == Resources::NONE;
         let (expected_ms, (factor, min_ms)) = if job.accepted_count < MEDIAN_RESULTS_MIN {
             // A prefetched shard waits for the agent's other leases, which run one per CPU at a time.
-            let waves = if is_prefetched { grant.held.div_ceil(worker.cpus().unwrap_or(1)) } else { 1 };
+            let waves = if is_prefetched { grant.leased_count.div_ceil(record.cpus().unwrap_or(1)) } else { 1 };
             (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
-        } else if worker.has_been_slow() {
+        } else if record.has_been_slow() {
             // The shards of an agent that is known to be slow are stragglers from the start.
             return grant.assigned_at.elapsed;
         } else {
@@ -332,7 +332,7 @@ impl Scheduler {
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
             // Only prefetched shards queue behind the agent's other leases. A shard with a reservation starts at once.
-            released.grant = (grant.assigned_at.elapsed, if is_prefetched { grant.held } else { 1 });
+            released.grant = (grant.assigned_at.elapsed, if is_prefetched { grant.leased_count } else { 1 });
             granted_by(grant.assigned);
             self.starts.remove(grant, end.shards);
             if grant.shards.is_empty() {
@@ -357,12 +357,34 @@ impl Scheduler {
         released
     }
 
-    /// Frees the capacity of released leases, after `record` has updated the worker's statistics.
-    fn free(&mut self, end: LeaseEnd<'_>, released: &Released, record: impl FnOnce(&mut Worker)) {
-        self.workers.update(end.agent, |worker| {
-            record(worker);
-            worker.release(released, end.freed_by);
+    /// Frees the capacity of released leases, after `record` has updated the agent's statistics.
+    fn free(&mut self, end: LeaseEnd<'_>, released: &Released, record: impl FnOnce(&mut FleetAgent)) {
+        self.fleet.update(end.agent, |agent| {
+            record(agent);
+            agent.release(released, end.freed_by);
         });
+    }
+
+    /// Marks shards with an accepted result as done, and notes the attempts that have thereby lost a race.
+    ///
+    /// `accepted` is the index of the event `e`.
+    fn complete_shards(&mut self, e: &ResultAccepted, job: &Job, are_tasks: bool, accepted: EventIndex) {
+        // Change the shards' states directly instead of through `update`, because these changes do not affect the
+        // queue.
+        let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
+        for run in &e.shards.0 {
+            // Only a shard with a stored record can be in a race. `end_race` returns the attempts that have lost.
+            for shard in work.recorded(*run) {
+                for (agent, attempt) in work.end_race(job, shard, e.attempt) {
+                    let lease = LeaseId { job: e.job, shard, attempt };
+                    self.pending_work.lost_races.push_back(LostRace { agent, lease, cause: accepted });
+                }
+            }
+            // A task is not marked as done here, because its result may call for another run.
+            if !are_tasks {
+                work.accept(job, *run, e.attempt);
+            }
+        }
     }
 
     /// Ends the leases of accepted results, and notes who lost a race to them. Returns their turnaround in ms.
@@ -381,22 +403,7 @@ impl Scheduler {
         self.locality.record_download(job, e.shards.0[0].first, e.agent);
         let mut slowdown = None;
         if released.is_work {
-            // Change the shards' states directly instead of through `update`, because these changes do not affect the
-            // queue.
-            let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
-            for run in &e.shards.0 {
-                // Only a shard with a stored record can be in a race. `end_race` returns the attempts that have lost.
-                for shard in work.recorded(*run) {
-                    for (agent, attempt) in work.end_race(job, shard, e.attempt) {
-                        let lease = LeaseId { job: e.job, shard, attempt };
-                        self.notes.lost_races.push_back(LostRace { agent, lease, cause: acceptance.now.index });
-                    }
-                }
-                // A task is not marked as done here, because its result may call for another run.
-                if !released.are_tasks {
-                    work.accept(job, *run, e.attempt);
-                }
-            }
+            self.complete_shards(e, job, released.are_tasks, acceptance.now.index);
             // Measure the speed once the whole grant is finished, if this agent may serve as a reference for its class.
             // A later attempt may have resumed from a checkpoint, and would then look faster than it is.
             if e.attempt == 1
@@ -411,14 +418,14 @@ impl Scheduler {
         }
         let (assigned_at, _) = released.grant;
         let turnaround_ms = acceptance.now.elapsed.since(assigned_at).0;
-        let accepted_in_batch = self.notes.count_accepted(e.agent, released.count);
-        self.free(end, &released, |worker| {
+        let accepted_in_batch = self.pending_work.count_accepted(e.agent, released.count);
+        self.free(end, &released, |agent| {
             if let Some(percent) = slowdown {
-                worker.record_slowdown(percent);
+                agent.record_slowdown(percent);
             }
             let task_time = if job.task_times().are_short() { Some(job.task_times().typical()) } else { None };
-            worker.last_job = Some(e.job);
-            worker.record_success(released.count, turnaround_ms, accepted_in_batch, task_time);
+            agent.last_job = Some(e.job);
+            agent.record_success(released.count, turnaround_ms, accepted_in_batch, task_time);
         });
         turnaround_ms
     }
@@ -433,8 +440,9 @@ impl Scheduler {
         mut because: impl FnMut(EventIndex),
     ) {
         for lease in end.leases() {
-            let index = self.notes.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
-            let lost = index.and_then(|index| self.notes.lost_races.remove(index));
+            let index =
+                self.pending_work.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
+            let lost = index.and_then(|index| self.pending_work.lost_races.remove(index));
             because(lost.expect("another attempt was accepted in this batch").cause);
         }
         let released = self.release(end, |_| ());
@@ -442,21 +450,27 @@ impl Scheduler {
         // The time that the attempts have taken so far, as a percentage of the usual time for the agent's class.
         let percent =
             sample.and_then(|sample| Some(sample.percent_of(self.timing.get(&self.profile_key(job, end.agent))?)));
-        self.free(end, &released, |worker| {
+        self.free(end, &released, |agent| {
             // A lower bound is news only if it is slower than both the agent's own mean and its class (100%).
             if let Some(percent) = percent
-                && percent > worker.slowdown_percent.max(100)
+                && percent > agent.slowdown_percent.max(100)
             {
-                worker.record_slowdown(percent);
+                agent.record_slowdown(percent);
             }
         });
     }
 
     /// Measures how long an agent has spent on a grant. Returns `None` if that says little about the agent.
-    fn sample(&self, end: LeaseEnd<'_>, job: &Job, (assigned_at, held): (Elapsed, u32), now: Now) -> Option<Sample> {
+    fn sample(
+        &self,
+        end: LeaseEnd<'_>,
+        job: &Job,
+        (assigned_at, leased_count): (Elapsed, u32),
+        now: Now,
+    ) -> Option<Sample> {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
-        let cpus = self.workers[end.agent].cpus()?;
-        let sample = Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, cpus, shard_cost_ns };
+        let cpus = self.fleet[end.agent].cpus()?;
+        let sample = Sample { turnaround_ms: now.elapsed.since(assigned_at).0, leased_count, cpus, shard_cost_ns };
         if sample.is_useful() && !job.has_tasks() { Some(sample) } else { None }
     }
 
@@ -475,9 +489,9 @@ impl Scheduler {
     ) {
         let LeaseFailure { reason, reported, blames_agent, cause } = failure;
         let released = self.release(end, granted_by);
-        self.free(end, &released, |worker| {
+        self.free(end, &released, |record| {
             if blames_agent {
-                worker.record_failure(released.count);
+                record.record_failure(released.count);
             }
         });
         if !released.is_work || job.ended.is_some() {
@@ -504,7 +518,7 @@ impl Scheduler {
         }
         if !to_requeue.is_empty() {
             let requeue = ShardRequeued { job: end.job, shards: to_requeue, reason, attempt: end.attempt };
-            self.notes.ended_leases.push_back(EndedLease { agent: end.agent, requeue, reported, cause });
+            self.pending_work.ended_leases.push_back(EndedLease { agent: end.agent, requeue, reported, cause });
         }
     }
 }

@@ -4,7 +4,7 @@
 //! *lifetime* is the time from the first connection of its process until then. If the agent's leaving cuts off a task,
 //! the task's next attempt needs an agent that *stays* for longer.
 
-use super::Worker;
+use super::FleetAgent;
 use forge_event::{DurationMs, Elapsed};
 
 /// The hub's idea of when an agent leaves can be this much later than the agent's own.
@@ -14,7 +14,7 @@ const WHOLE_PERCENT: u64 = 95;
 /// An agent counts as longer-lived than another if its lifetime is at least this percentage of the other's.
 const LONGER_PERCENT: u64 = 125;
 
-impl Worker {
+impl FleetAgent {
     /// Returns whether the agent takes work for at least `time` from `now` on.
     pub fn stays_for(&self, time: DurationMs, now: Elapsed) -> bool {
         self.leaves_at.is_none_or(|at| time <= at.since(now))

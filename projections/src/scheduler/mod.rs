@@ -25,7 +25,7 @@
 //! 2. [`placement`] picks an agent among those that can run the shard ([`classes`]) and may run it ([`consent`]). Of
 //!    the untouched shards, one assignment gives the agent at most an even share among the suitable agents.
 //! 3. [`leasing`] records the leases, and [`terms`] says how long they last. A lease reserves the shard's resources in
-//!    [`workers`]. Shards of up to 2 s are normally *prefetched* instead: they reserve nothing, and wait on the agent.
+//!    [`fleet`]. Shards of up to 2 s are normally *prefetched* instead: they reserve nothing, and wait on the agent.
 //!
 //! If a shard fits on no agent now, the agents that are closest to fitting it are kept free: work further back in the
 //! queue may not reserve anything there. Otherwise a stream of small shards would starve a large one. Spot checks and
@@ -52,11 +52,13 @@ mod classes;
 mod conditions;
 mod consent;
 mod cpu_time;
+mod fleet;
+mod fleet_agent;
 mod history;
 mod leases;
 mod leasing;
 mod lifetimes;
-mod notes;
+mod pending_work;
 mod placement;
 mod queue;
 mod shards;
@@ -66,21 +68,22 @@ mod starts;
 mod terms;
 mod timing;
 mod untouched;
-mod worker;
-mod workers;
 
 pub use attempts::{Attempts, Observed};
 pub(crate) use attempts::{Interrupted, Meter};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::{Outvoted, Refusal};
+pub use fleet::Fleet;
+pub use fleet_agent::FleetAgent;
+pub(crate) use fleet_agent::LEASES_PER_CPU;
 pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
-pub use history::{History, Setbacks};
+pub use history::{FailedAttempts, History};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
-pub(crate) use notes::EndedLease;
-pub(crate) use queue::{Part, Passed, Place, Room, Shape};
-pub(crate) use shards::Position;
+pub(crate) use pending_work::EndedLease;
+pub(crate) use queue::{FreeCapacity, Passed, QueueEntry, QueuePosition, RequirementClass};
+pub(crate) use shards::ShardPosition;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use shortages::Shortage;
 pub use starts::STARTING_TIME_MAX;
@@ -89,9 +92,6 @@ pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
 pub use untouched::Untouched;
-pub(crate) use worker::LEASES_PER_CPU;
-pub use worker::Worker;
-pub use workers::Workers;
 
 use crate::cluster::{Cluster, Now};
 use crate::collections::{CowMap, CowSet};
@@ -101,7 +101,7 @@ use crate::verification::TrackRecords;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
-use notes::Notes;
+use pending_work::PendingWork;
 use placement::Locality;
 use queue::{Activity, Queue};
 use serde::{Deserialize, Serialize};
@@ -124,7 +124,7 @@ impl Stop {
             Some(Stop::Starved)
         } else if job.blob_quota.is_awaited {
             Some(Stop::BlobQuota)
-        } else if job.concurrency_room() == Some(0) {
+        } else if job.concurrency_left() == Some(0) {
             Some(Stop::ConcurrencyLimit)
         } else {
             None
@@ -146,7 +146,8 @@ pub struct Scheduler {
     leases: Leases,
     /// Finished jobs that still have leases to revoke.
     finished: CowSet<JobId>,
-    workers: Workers,
+    #[serde(rename = "workers")]
+    fleet: Fleet,
     /// The agents that have a [`Shortage`], by its end.
     #[serde(default)]
     shortages: CowSet<((Elapsed, JobId), AgentId)>,
@@ -161,10 +162,10 @@ pub struct Scheduler {
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
     #[serde(skip)]
-    notes: Notes,
+    pending_work: PendingWork,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, track_records, attempts, starts; search_limit } except notes);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts; search_limit } except pending_work);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -192,8 +193,8 @@ impl Scheduler {
     }
 
     /// Returns the capacity and reservations of all agents.
-    pub fn workers(&self) -> &Workers {
-        &self.workers
+    pub fn fleet(&self) -> &Fleet {
+        &self.fleet
     }
 
     /// Returns the measured speed of each CPU class for each kind.
@@ -201,9 +202,10 @@ impl Scheduler {
         self.timing.iter()
     }
 
-    /// Returns the size of the table of shapes, which is bounded by the number of shapes waiting at one time.
-    pub fn shape_count(&self) -> u32 {
-        self.queue.shapes().len()
+    /// Returns the size of the table of requirement classes, which is bounded by the number of requirement classes
+    /// waiting at one time.
+    pub fn requirement_class_count(&self) -> u32 {
+        self.queue.requirement_classes().len()
     }
 
     pub(crate) fn queue(&self) -> &Queue {
@@ -271,21 +273,21 @@ impl Scheduler {
     }
 
     /// Gives access to the agents' capacity, which changes independently of any job.
-    pub(crate) fn workers_mut(&mut self) -> &mut Workers {
-        &mut self.workers
+    pub(crate) fn fleet_mut(&mut self) -> &mut Fleet {
+        &mut self.fleet
     }
 
     /// Returns an unfinished job that an agent may have worked on. If there is none, no unfinished job refers to the
     /// agent.
     pub(crate) fn unfinished_job_known_to(&self, agent: AgentId) -> Option<JobId> {
-        let (oldest, newest) = self.workers[agent].jobs?;
+        let (oldest, newest) = self.fleet[agent].jobs?;
         self.work.floor(&newest).map(|(job, _)| *job).filter(|job| *job >= oldest)
     }
 
     /// Drops everything about an agent that is offline and holds no leases.
     pub(crate) fn forget_agent(&mut self, agent: AgentId) {
         self.set_shortage(agent, None);
-        self.workers.forget(agent);
+        self.fleet.forget(agent);
         self.leases.forget_agent(agent);
         self.locality.forget_agent(agent);
         self.track_records.forget_agent(agent);
@@ -325,21 +327,21 @@ impl Scheduler {
 
     /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
     pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
-        self.list_parts(id, job, Activity::Continuous);
+        self.list_entries(id, job, Activity::Continuous);
     }
 
     /// Gives a job new work. The job gains no advantage from having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
         change(self.work.get_mut(&id).expect("the job is unfinished and admitted"));
-        self.list_parts(id, job, Activity::Arriving);
+        self.list_entries(id, job, Activity::Arriving);
     }
 
-    /// Replaces a job's entries in the queue with its waiting parts. A paused job has none.
-    fn list_parts(&mut self, id: JobId, job: &Job, activity: Activity) {
+    /// Replaces a job's entries in the queue with those that it has now. A paused job has none.
+    fn list_entries(&mut self, id: JobId, job: &Job, activity: Activity) {
         let work = self.work.get(&id).expect("the job is unfinished and admitted");
-        let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
-        let parts = if work.is_paused { Vec::new() } else { work.parts().map(describe).collect() };
-        self.queue.set_parts(id, &parts, activity);
+        let describe = |(entry, first)| (entry, work.demand(job, first), work.smallest(entry));
+        let entries = if work.is_paused { Vec::new() } else { work.entries().map(describe).collect() };
+        self.queue.set_entries(id, &entries, activity);
     }
 
     /// Queues the shards of a new stage for their first attempt.
@@ -367,7 +369,7 @@ impl Scheduler {
         now: Now,
     ) {
         self.update(e.job, job, |work| work.requeue(job, e, agent, now));
-        self.notes.requeued = cause.map(|cause| (e.job, cause));
+        self.pending_work.requeued = cause.map(|cause| (e.job, cause));
     }
 
     /// Queues shards whose results were recalled.
@@ -429,14 +431,14 @@ impl Scheduler {
             return;
         }
         let now = cluster.timeline().now().elapsed;
-        let was_queued = self.queue.shapes_of(id).next().is_some();
+        let was_queued = self.queue.requirement_classes_of(id).next().is_some();
         let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
         // A job that returns to the queue normally gets no fair-share credit for the time that it was away. One that
         // ran out of escrow and was topped up in the same batch was never idle, so it keeps its place.
         let activity = if work.starved_at == Some(now) { Activity::Continuous } else { Activity::Arriving };
         work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
-        self.list_parts(id, job, activity);
+        self.list_entries(id, job, activity);
         // Only a job that can get new leases needs its slow attempts watched for speculative execution.
         if is_paused {
             self.speculation.unwatch_job(id);
@@ -468,8 +470,8 @@ impl Scheduler {
         self.locality.forget_job(id);
         self.end_shortages_of(id);
         self.track_records.forget_job(id);
-        self.notes.ended_leases.retain(|ended| ended.requeue.job != id);
-        self.notes.lost_races.retain(|lost| lost.lease.job != id);
+        self.pending_work.ended_leases.retain(|ended| ended.requeue.job != id);
+        self.pending_work.lost_races.retain(|lost| lost.lease.job != id);
         // This cancels the next scheduled reservation of credits for the job's running tasks.
         self.attempts.read_meter(id, Default::default(), None);
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());

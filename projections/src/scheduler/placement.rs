@@ -50,7 +50,7 @@
 //! * A wrong guess about a cache costs only time, because an agent downloads whatever it lacks.
 
 use super::Scheduler;
-use super::worker::Rank;
+use super::fleet_agent::Rank;
 use crate::collections::{CowMap, CowSet};
 use crate::demand::Demand;
 use crate::digest::impl_root;
@@ -61,7 +61,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of agents that are considered for a shard because they have its inputs cached. The best-ranked agent
 /// of each class is considered regardless, so this limit cannot leave a shard unplaced.
-const CACHE_HOLDERS_SEEN_MAX: usize = 64;
+const CACHING_AGENTS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
 /// Smaller uploads are not tracked. Many are packs, which would only displace the agent's inputs.
@@ -78,14 +78,15 @@ const REGION_PENALTY_PERMILLE: u64 = 100;
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct Locality {
     /// The agents that have run a shard with each shared input, or have uploaded it.
-    holders: CowSet<(Digest, AgentId)>,
+    #[serde(rename = "holders")]
+    caching_agents: CowSet<(Digest, AgentId)>,
     /// The shared inputs of each agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each unfinished job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
 }
 
-impl_root!(Locality { holders, cached, by_region });
+impl_root!(Locality { caching_agents, cached, by_region });
 
 impl Locality {
     /// Adds `count` to the job's assignments in `region`. Does nothing without a region.
@@ -114,10 +115,10 @@ impl Locality {
         let cached = self.cached.get_or_default(agent);
         cached.retain(|entry| *entry != input);
         if cached.len() == CACHED_INPUTS_MAX {
-            self.holders.remove(&(cached.remove(0), agent));
+            self.caching_agents.remove(&(cached.remove(0), agent));
         }
         cached.push(input);
-        self.holders.insert((input, agent));
+        self.caching_agents.insert((input, agent));
     }
 
     pub fn forget_job(&mut self, job: JobId) {
@@ -126,14 +127,14 @@ impl Locality {
 
     pub fn forget_agent(&mut self, agent: AgentId) {
         for input in self.cached.remove(&agent).unwrap_or_default() {
-            self.holders.remove(&(input, agent));
+            self.caching_agents.remove(&(input, agent));
         }
     }
 
     /// Returns the agents that have a shard's largest shared input.
-    fn cache_holders(&self, job: &Job, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
+    fn agents_with_cached_input(&self, job: &Job, shard: ShardIndex) -> impl Iterator<Item = AgentId> {
         let largest = job.stage_of(shard).and_then(|stage| stage.needs.inputs.shared().first());
-        largest.into_iter().flat_map(|(input, _)| self.holders.of(*input)).copied()
+        largest.into_iter().flat_map(|(input, _)| self.caching_agents.of(*input)).copied()
     }
 
     /// Returns the share of a job's shards that went to a region, scaled to `whole`.
@@ -151,18 +152,18 @@ impl Scheduler {
         demand: &Demand,
         is_eligible: impl Fn(AgentId) -> bool,
     ) -> Option<AgentId> {
-        let workers = &self.workers;
+        let fleet = &self.fleet;
         // A candidate is a `Rank`, a tuple that ends with the agent's ID. Lower ranks are better.
-        let mut candidates = workers.best_of_each_class(demand, &is_eligible);
-        let holders = self.locality.cache_holders(job, shard).take(self.search_limit(CACHE_HOLDERS_SEEN_MAX));
-        let holders =
-            holders.filter(|id| workers.meets(*id, demand) && workers[*id].room_for(demand) > 0 && is_eligible(*id));
-        candidates.extend(holders.filter_map(|id| workers[id].rank()));
+        let mut candidates = fleet.best_of_each_class(demand, &is_eligible);
+        let caching_agents =
+            self.locality.agents_with_cached_input(job, shard).take(self.search_limit(CACHING_AGENTS_SEEN_MAX));
+        let caching_agents =
+            caching_agents.filter(|id| fleet.meets(*id, demand) && fleet[*id].room_for(demand) > 0 && is_eligible(*id));
+        candidates.extend(caching_agents.filter_map(|id| fleet[id].rank()));
         // Avoid agents with GPUs if an idle agent without any can run the shard. The shard would take the CPUs and
         // memory that GPU work needs, and leave the GPUs unusable.
-        let has_gpus = |id: AgentId| workers[id].capacity.gpu_permille > 0;
-        let is_idle_without_gpus =
-            |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
+        let has_gpus = |id: AgentId| fleet[id].capacity.gpu_permille > 0;
+        let is_idle_without_gpus = |id: AgentId| !has_gpus(id) && fleet[id].is_idle_for(demand) && !fleet[id].is_slow();
         if candidates.iter().any(|(.., id)| has_gpus(*id))
             && candidates.iter().any(|(.., id)| is_idle_without_gpus(*id))
         {
@@ -170,13 +171,13 @@ impl Scheduler {
         }
         // Choosing by expected time would spread work over a pool's machines, and none would become idle and shut down.
         // So drop the pooled agents other than the best-ranked idle one, unless their cache saves enough time.
-        let is_idle = |(.., id): &&Rank| workers[*id].is_idle_for(demand) && !workers[*id].is_slow();
-        if candidates.iter().any(|(.., id)| workers[*id].is_pooled)
+        let is_idle = |(.., id): &&Rank| fleet[*id].is_idle_for(demand) && !fleet[*id].is_slow();
+        if candidates.iter().any(|(.., id)| fleet[*id].is_pooled)
             && let Some(&(.., best_idle)) = candidates.iter().filter(is_idle).min()
         {
             let download_us_limit = self.download_us(job, shard, best_idle).saturating_sub(POOLED_SAVING_US_MIN);
             candidates.retain(|&(.., id)| {
-                id == best_idle || !workers[id].is_pooled || self.download_us(job, shard, id) < download_us_limit
+                id == best_idle || !fleet[id].is_pooled || self.download_us(job, shard, id) < download_us_limit
             });
         }
         if let [(.., only)] = candidates[..] {
@@ -189,7 +190,7 @@ impl Scheduler {
 
     /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
     pub(crate) fn download_us(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
-        self.workers[agent].link.download_us(self.lacking_bytes(job, shard, agent))
+        self.fleet[agent].link.download_us(self.lacking_bytes(job, shard, agent))
     }
 
     /// Returns the size of those of a shard's inputs that an agent is not known to have.
@@ -197,7 +198,7 @@ impl Scheduler {
         let Some(stage) = job.stage_of(shard) else { return 0 };
         let mut total = stage.needs.inputs.own_bytes(stage.local(shard));
         for (input, bytes) in stage.needs.inputs.shared() {
-            if !self.locality.holders.contains(&(*input, agent)) {
+            if !self.locality.caching_agents.contains(&(*input, agent)) {
                 total = total.saturating_add(*bytes);
             }
         }
@@ -207,7 +208,7 @@ impl Scheduler {
     /// Records that an agent has all that it needs for a task.
     pub(crate) fn record_start(&mut self, job: &Job, lease: LeaseId, agent: AgentId) {
         self.locality.record_download(job, lease.shard, agent);
-        self.workers.update(agent, |worker| worker.last_job = Some(lease.job));
+        self.fleet.update(agent, |record| record.last_job = Some(lease.job));
     }
 
     /// Records that an agent has a blob that one of its tasks has written, and that a later job may read.
@@ -219,22 +220,22 @@ impl Scheduler {
 
     /// Returns the expected time until an agent has the result of one more shard, with penalties, in nanoseconds.
     fn expected_cost(&self, (id, job, shard): (JobId, &Job, ShardIndex), agent: AgentId) -> u128 {
-        let worker = &self.workers[agent];
+        let record = &self.fleet[agent];
         let shard_us = u128::from(self.expected_ns(job, agent, job.shard_cost_ns()) / 1000);
-        let shard_us = shard_us * u128::from(worker.assumed_slowdown_percent()) / 100;
+        let shard_us = shard_us * u128::from(record.assumed_slowdown_percent()) / 100;
         // The shards that the agent already holds go first, one per CPU at a time.
-        let waves = u128::from(worker.leases / worker.cpus().unwrap_or(1)) + 1;
+        let waves = u128::from(record.leases / record.cpus().unwrap_or(1)) + 1;
         let total_us =
-            shard_us * waves + u128::from(worker.link.latency_us) + u128::from(self.download_us(job, shard, agent));
+            shard_us * waves + u128::from(record.link.latency_us) + u128::from(self.download_us(job, shard, agent));
 
-        let load_penalty = u64::from(worker.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
+        let load_penalty = u64::from(record.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
         let region_penalty = self
-            .workers
+            .fleet
             .region_of(agent)
             .map_or(0, |region| self.locality.region_share(id, region, REGION_PENALTY_PERMILLE));
         // Dividing by the reliability accounts for attempts that have to be repeated.
         let factor_permille =
-            (1000 + load_penalty + region_penalty) * 1000 / u64::from(worker.reliability_permille.max(1));
+            (1000 + load_penalty + region_penalty) * 1000 / u64::from(record.reliability_permille.max(1));
         // Microseconds times thousandths are nanoseconds.
         total_us.max(1) * u128::from(factor_permille)
     }
@@ -248,7 +249,7 @@ impl Scheduler {
         super::TimingProfileKey {
             kind: job.submitted.kind.clone(),
             adapter_version: job.submitted.adapter_version,
-            cpu_class: self.workers.class_of(agent).map(|class| class.cpu_class.clone()).unwrap_or_default(),
+            cpu_class: self.fleet.class_of(agent).map(|class| class.cpu_class.clone()).unwrap_or_default(),
         }
     }
 

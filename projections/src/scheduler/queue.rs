@@ -11,9 +11,9 @@
 //!
 //! To find the next job, the queue takes the project with the lowest virtual time, then that project's user with the
 //! lowest, and then that user's job with the lowest. On every level, the lower ID wins a tie. Within a job,
-//! retries go before *untouched* shards, which have had no attempt. [`Place`] is a position in this order.
+//! retries go before *untouched* shards, which have had no attempt. [`QueuePosition`] is a position in this order.
 //!
-//! In the code, the user who submitted a job is its *owner*, a requirement class (see below) is a *shape*, and a
+//! In the code, the user who submitted a job is its *owner*, and a
 //! group's *clock* is the highest virtual time at which one of its members was served.
 //!
 //! # Example
@@ -31,10 +31,11 @@
 //!
 //! # Searching
 //!
-//! A *queue entry* ([`Part`]) stands for a job's untouched shards, or for a group of its retries. Each entry has a size
-//! (CPUs, memory, disk space and GPUs) and a *requirement class* ([`Shape`]), which is what its shards require of an
-//! agent apart from CPUs, memory and disk space. Entries are indexed by both, so [`Queue::first`] does not visit work
-//! that exceeds the free capacity ([`Room`]). Virtual times are shared by all requirement classes.
+//! A *queue entry* ([`QueueEntry`]) stands for a job's untouched shards, or for a group of its retries. Each entry has
+//! a size (CPUs, memory, disk space and GPUs) and a *requirement class* ([`RequirementClass`]), which is what its
+//! shards require of an agent apart from CPUs, memory and disk space. Entries are indexed by both, so [`Queue::first`]
+//! does not visit work that exceeds the free capacity ([`FreeCapacity`]). Virtual times are shared by all requirement
+//! classes.
 //!
 //! # Arrivals
 //!
@@ -67,15 +68,16 @@ use serde::{Deserialize, Serialize};
 
 /// The virtual time of one unit of work at weight 1.
 const STRIDE: u128 = 1 << 32;
-/// Maximum number of sizes that a [`Room`] tells apart. Beyond that it overstates the room, which costs only time.
-const ROOM_SIZES_MAX: usize = 64;
+/// Maximum number of sizes that a [`FreeCapacity`] tells apart. Beyond that it overstates the room, which costs only
+/// time.
+const FREE_CAPACITY_SIZES_MAX: usize = 64;
 
-/// The number of a [shape](Demand::shape).
-pub(crate) type Shape = u32;
+/// The number of a [requirement class](Demand::requirement_class).
+pub(crate) type RequirementClass = u32;
 
-/// Waiting shards of one job that have the same shape. Within a job, the parts are served in this order.
+/// Waiting shards of one job that have the same requirement class. Within a job, the entries are served in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
-pub(crate) enum Part {
+pub(crate) enum QueueEntry {
     Retries {
         stage: u16,
         /// See [`History::runs_alone`](super::History::runs_alone).
@@ -118,10 +120,10 @@ impl Bound<Resources> for Smallest {
 
 /// The sizes that a search of the queue is interested in: anything up to one of the listed ones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Room(Cow<'static, [Resources]>);
+pub(crate) struct FreeCapacity(Cow<'static, [Resources]>);
 
-impl Room {
-    pub const UNLIMITED: Room = Room(Cow::Borrowed(&[Resources::MAX]));
+impl FreeCapacity {
+    pub const UNLIMITED: FreeCapacity = FreeCapacity(Cow::Borrowed(&[Resources::MAX]));
 
     /// Whether one of the listed sizes covers `size` in every resource.
     pub fn fits(&self, size: Resources) -> bool {
@@ -140,40 +142,41 @@ impl Room {
         let sizes = self.0.to_mut();
         sizes.retain(|listed| !size.covers(*listed));
         // If the list is full, its last size grows to cover the new one.
-        match sizes.get_mut(ROOM_SIZES_MAX - 1) {
+        match sizes.get_mut(FREE_CAPACITY_SIZES_MAX - 1) {
             Some(last) => *last = last.at_least(size),
             None => sizes.push(size),
         }
     }
 }
 
-/// The place of a part of a job in the queue. The lowest is served first.
+/// The position of an entry in the queue. The lowest is served first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct QueuePosition {
     project_time: u128,
     pub project: ProjectId,
     owner_time: u128,
     owner: UserId,
     job_time: u128,
     pub job: JobId,
-    pub part: Part,
+    pub entry: QueueEntry,
 }
 
 /// One level of the fair-share hierarchy, in which the members `M` of each group `G` share its service. A member can be
-/// waiting with several shapes at once.
+/// waiting with several requirement classes at once.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 struct Level<G: Ord + Copy, M: Ord + Copy> {
-    /// The waiting members of each shape and group, by the virtual time at which they were listed. A member that has
-    /// been served in another shape since is not moved, so that a charge does not have to visit all of its shapes.
+    /// The waiting members of each requirement class and group, by the virtual time at which they were listed. A member
+    /// that has been served in another requirement class since is not moved, so that a charge does not have to visit
+    /// all of its requirement classes.
     waiting: CowSet<Listing<G, M>>,
     /// The virtual time under which each member is listed in `waiting`.
-    listed_at: CowMap<(Shape, G, M), u128>,
+    listed_at: CowMap<(RequirementClass, G, M), u128>,
     times: CowMap<(G, M), u128>,
     /// The highest virtual time at which one of each group's members was served.
     clocks: CowMap<G, u128>,
 }
 
-type Listing<G, M> = ((Shape, G), (u128, M));
+type Listing<G, M> = ((RequirementClass, G), (u128, M));
 type Projects = Level<(), ProjectId>;
 type Owners = Level<ProjectId, UserId>;
 
@@ -185,17 +188,22 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         self.times.get(&(group, member)).copied().unwrap_or(0)
     }
 
-    fn members(&self, shape: Shape, group: G) -> impl Iterator<Item = (u128, M)> {
-        self.waiting.of((shape, group)).copied()
+    fn members(&self, requirement_class: RequirementClass, group: G) -> impl Iterator<Item = (u128, M)> {
+        self.waiting.of((requirement_class, group)).copied()
     }
 
     /// Returns what `find` returns for the member with the lowest virtual time for which it finds anything.
     ///
-    /// Only the group's members that are waiting with `shape` are considered. `find` gets a member's current virtual
-    /// time and the member.
-    fn first(&self, shape: Shape, group: G, find: impl Fn(u128, M) -> Option<Place>) -> Option<Place> {
-        let mut best: Option<((u128, M), Place)> = None;
-        for listed_key @ (_, member) in self.members(shape, group) {
+    /// Only the group's members that are waiting with `requirement_class` are considered. `find` gets a member's
+    /// current virtual time and the member.
+    fn first(
+        &self,
+        requirement_class: RequirementClass,
+        group: G,
+        find: impl Fn(u128, M) -> Option<QueuePosition>,
+    ) -> Option<QueuePosition> {
+        let mut best: Option<((u128, M), QueuePosition)> = None;
+        for listed_key @ (_, member) in self.members(requirement_class, group) {
             // Members are sorted by the virtual time at which they were listed, and their current time can only be
             // higher. Once the listed time exceeds the best one found, no later member can win.
             if best.is_some_and(|(best_key, _)| best_key < listed_key) {
@@ -203,27 +211,27 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
             }
             let time = self.time(group, member);
             if best.is_none_or(|(best_key, _)| (time, member) < best_key)
-                && let Some(place) = find(time, member)
+                && let Some(position) = find(time, member)
             {
-                best = Some(((time, member), place));
+                best = Some(((time, member), position));
             }
         }
-        best.map(|(_, place)| place)
+        best.map(|(_, position)| position)
     }
 
-    /// Lists a member as waiting with a shape, or moves its listing to its current virtual time.
-    fn list(&mut self, shape: Shape, group: G, member: M) {
+    /// Lists a member as waiting with a requirement class, or moves its listing to its current virtual time.
+    fn list(&mut self, requirement_class: RequirementClass, group: G, member: M) {
         let time = self.time(group, member);
-        let key = |time| ((shape, group), (time, member));
-        match self.listed_at.insert((shape, group, member), time) {
+        let key = |time| ((requirement_class, group), (time, member));
+        match self.listed_at.insert((requirement_class, group, member), time) {
             Some(old) => self.waiting.replace(&key(old), key(time)),
             None => self.waiting.set_member(key(time), true),
         }
     }
 
-    fn unlist(&mut self, shape: Shape, group: G, member: M) {
-        if let Some(time) = self.listed_at.remove(&(shape, group, member)) {
-            self.waiting.remove(&((shape, group), (time, member)));
+    fn unlist(&mut self, requirement_class: RequirementClass, group: G, member: M) {
+        if let Some(time) = self.listed_at.remove(&(requirement_class, group, member)) {
+            self.waiting.remove(&((requirement_class, group), (time, member)));
         }
     }
 
@@ -259,24 +267,27 @@ impl Progress {
     const ALL: [Progress; 3] = [Progress::Retrying, Progress::Continuing, Progress::New];
 }
 
-/// One person's entries of one shape and progress.
+/// One person's entries of one requirement class and progress.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 struct List {
-    shape: Shape,
+    #[serde(rename = "shape")]
+    requirement_class: RequirementClass,
     project: ProjectId,
     owner: UserId,
     progress: Progress,
 }
 
-/// An entry's list, the virtual time of its job, the job and the part.
-type Key = (List, u128, JobId, Part);
+/// An entry's list, the virtual time of its job, the job, and which of its entries it is.
+type Key = (List, u128, JobId, QueueEntry);
 
-/// A waiting part of a job.
+/// One of a job's entries in the queue.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-struct Entry {
-    part: Part,
-    shape: Shape,
-    /// A lower bound on what the next shard of the part needs.
+struct Waiting {
+    #[serde(rename = "part")]
+    entry: QueueEntry,
+    #[serde(rename = "shape")]
+    requirement_class: RequirementClass,
+    /// A lower bound on what the next shard of the entry needs.
     size: Resources,
 }
 
@@ -288,27 +299,30 @@ struct Member {
     priority: u8,
     /// The job's virtual time, which is 0 until it first has an entry.
     time: u128,
-    has_had_turn: bool,
-    entries: Vec<Entry>,
+    #[serde(rename = "has_had_turn")]
+    has_been_served: bool,
+    entries: Vec<Waiting>,
 }
 
 impl Member {
     /// Returns the key under which one of the job's entries is stored in the queue.
-    fn key(&self, job: JobId, entry: &Entry) -> Key {
-        let progress = match entry.part {
-            Part::Retries { .. } => Progress::Retrying,
-            Part::Untouched if self.has_had_turn => Progress::Continuing,
-            Part::Untouched => Progress::New,
+    fn key(&self, job: JobId, waiting: &Waiting) -> Key {
+        let progress = match waiting.entry {
+            QueueEntry::Retries { .. } => Progress::Retrying,
+            QueueEntry::Untouched if self.has_been_served => Progress::Continuing,
+            QueueEntry::Untouched => Progress::New,
         };
-        let list = List { shape: entry.shape, project: self.project, owner: self.owner, progress };
-        (list, self.time, job, entry.part)
+        let list =
+            List { requirement_class: waiting.requirement_class, project: self.project, owner: self.owner, progress };
+        (list, self.time, job, waiting.entry)
     }
 }
 
 /// All work that is waiting for an agent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Queue {
-    shapes: Interner<Demand>,
+    #[serde(rename = "shapes")]
+    requirement_classes: Interner<Demand>,
     projects: Projects,
     /// Projects at their quota of running shards. Their retries already count towards it, and so may start.
     throttled: CowSet<ProjectId>,
@@ -320,29 +334,29 @@ pub(crate) struct Queue {
     entries: CowMap<Key, Resources, Smallest>,
 }
 
-impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; shapes });
+impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; requirement_classes });
 
 /// The entries that a series of searches has dealt with.
 #[derive(Default)]
 pub(crate) struct Passed {
-    parts: BTreeSet<(JobId, Part)>,
+    entries: BTreeSet<(JobId, QueueEntry)>,
     /// The virtual time and the job at which the search of each person's entries goes on.
     cursors: BTreeMap<(ProjectId, UserId), (u128, JobId)>,
 }
 
 impl Passed {
     /// Leaves an entry out of further searches, together with its owner's earlier ones.
-    pub fn add(&mut self, place: Place) {
-        self.parts.insert((place.job, place.part));
-        self.cursors.insert((place.project, place.owner), (place.job_time, place.job));
+    pub fn add(&mut self, position: QueuePosition) {
+        self.entries.insert((position.job, position.entry));
+        self.cursors.insert((position.project, position.owner), (position.job_time, position.job));
     }
 }
 
 /// What a search of the queue is looking for.
 #[derive(Clone, Copy)]
 struct Search<'a> {
-    shape: Shape,
-    room: &'a Room,
+    requirement_class: RequirementClass,
+    free_capacity: &'a FreeCapacity,
     passed: &'a Passed,
     progress: &'a [Progress],
 }
@@ -357,13 +371,13 @@ pub(super) enum Activity {
 
 impl Queue {
     /// Returns the distinct demands that queued work makes on agents.
-    pub fn shapes(&self) -> &Interner<Demand> {
-        &self.shapes
+    pub fn requirement_classes(&self) -> &Interner<Demand> {
+        &self.requirement_classes
     }
 
-    /// Returns the shapes with which a job is waiting, starting with that of its next shard.
-    pub fn shapes_of(&self, job: JobId) -> impl Iterator<Item = Shape> {
-        self.jobs.get(&job).into_iter().flat_map(|member| &member.entries).map(|entry| entry.shape)
+    /// Returns the requirement classes with which a job is waiting, starting with that of its next shard.
+    pub fn requirement_classes_of(&self, job: JobId) -> impl Iterator<Item = RequirementClass> {
+        self.jobs.get(&job).into_iter().flat_map(|member| &member.entries).map(|waiting| waiting.requirement_class)
     }
 
     /// Whether the project has reached its quota of running shards.
@@ -371,75 +385,103 @@ impl Queue {
         self.throttled.contains(&project)
     }
 
-    /// Returns the first entry of a shape that fits into `room` and has not been `passed`.
-    pub fn first(&self, shape: Shape, room: &Room, passed: &Passed) -> Option<Place> {
-        let search = Search { shape, room, passed, progress: &Progress::ALL };
-        self.projects.first(shape, (), |project_time, project| {
-            Some(Place { project_time, ..self.first_of_project(&search, project)? })
+    /// Returns the first entry of a requirement class that fits into `free_capacity` and has not been `passed`.
+    pub fn first(
+        &self,
+        requirement_class: RequirementClass,
+        free_capacity: &FreeCapacity,
+        passed: &Passed,
+    ) -> Option<QueuePosition> {
+        let search = Search { requirement_class, free_capacity, passed, progress: &Progress::ALL };
+        self.projects.first(requirement_class, (), |project_time, project| {
+            Some(QueuePosition { project_time, ..self.first_of_project(&search, project)? })
         })
     }
 
     /// Returns the first entry that fits the search among those of a project's owners, in fair-share order.
-    fn first_of_project(&self, search: &Search<'_>, project: ProjectId) -> Option<Place> {
-        self.owners.first(search.shape, project, |owner_time, owner| {
-            Some(Place { owner_time, ..self.first_of_owner(search, project, owner)? })
+    fn first_of_project(&self, search: &Search<'_>, project: ProjectId) -> Option<QueuePosition> {
+        self.owners.first(search.requirement_class, project, |owner_time, owner| {
+            Some(QueuePosition { owner_time, ..self.first_of_owner(search, project, owner)? })
         })
     }
 
     /// Returns the first of an owner's entries that fits the search. In a throttled project, only retries do.
-    fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<Place> {
+    fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<QueuePosition> {
         // Carry on behind the entries of this owner that earlier searches have dealt with.
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
         // The entries are in separate lists for retries, started jobs and new jobs. Take the first entry that fits from
         // each list, and then the earliest of those.
         let first_with_progress = |&progress| {
-            let mut keys = self.listed(List { shape: search.shape, project, owner, progress }, from, search.room);
-            let &(_, job_time, job, part) =
-                keys.find(|(_, _, job, part)| !search.passed.parts.contains(&(*job, *part)))?;
-            Some(Place { project, owner, job_time, job, part, ..Place::default() })
+            let mut keys = self.listed(
+                List { requirement_class: search.requirement_class, project, owner, progress },
+                from,
+                search.free_capacity,
+            );
+            let &(_, job_time, job, entry) =
+                keys.find(|(_, _, job, entry)| !search.passed.entries.contains(&(*job, *entry)))?;
+            Some(QueuePosition { project, owner, job_time, job, entry, ..QueuePosition::default() })
         };
         let may_start = |progress: &&Progress| **progress == Progress::Retrying || !self.is_throttled(project);
         search.progress.iter().filter(may_start).filter_map(first_with_progress).min()
     }
 
-    /// Returns the entries of a list that fit into `room`, from this virtual time and job on.
-    fn listed(&self, list: List, (time, job): (u128, JobId), room: &Room) -> impl Iterator<Item = &Key> {
-        let first_part = Part::Retries { stage: 0, are_suspect: false, stay_min: DurationMs(0) };
-        let keys = (list, time, job, first_part)..=(list, u128::MAX, JobId(0), Part::Untouched);
-        self.entries.search(keys, |Smallest(size)| room.fits(*size)).map(|(key, _)| key)
+    /// Returns the entries of a list that fit into `free_capacity`, from this virtual time and job on.
+    fn listed(
+        &self,
+        list: List,
+        (time, job): (u128, JobId),
+        free_capacity: &FreeCapacity,
+    ) -> impl Iterator<Item = &Key> {
+        let first_entry = QueueEntry::Retries { stage: 0, are_suspect: false, stay_min: DurationMs(0) };
+        let keys = (list, time, job, first_entry)..=(list, u128::MAX, JobId(0), QueueEntry::Untouched);
+        self.entries.search(keys, |Smallest(size)| free_capacity.fits(*size)).map(|(key, _)| key)
     }
 
-    /// Returns the entries of a shape that fit into `room` and may start, in no particular order.
-    pub fn startable(&self, shape: Shape, room: &Room) -> impl Iterator<Item = (JobId, Part)> {
-        let lists = self.projects.members(shape, ()).flat_map(move |(_, project)| {
-            let owners = self.owners.members(shape, project);
-            owners.flat_map(move |(_, owner)| Progress::ALL.map(|progress| List { shape, project, owner, progress }))
+    /// Returns the entries of a requirement class that fit into `free_capacity` and may start, in no particular order.
+    pub fn startable(
+        &self,
+        requirement_class: RequirementClass,
+        free_capacity: &FreeCapacity,
+    ) -> impl Iterator<Item = (JobId, QueueEntry)> {
+        let lists = self.projects.members(requirement_class, ()).flat_map(move |(_, project)| {
+            let owners = self.owners.members(requirement_class, project);
+            owners.flat_map(move |(_, owner)| {
+                Progress::ALL.map(|progress| List { requirement_class, project, owner, progress })
+            })
         });
         lists
             .filter(move |list| list.progress == Progress::Retrying || !self.is_throttled(list.project))
-            .flat_map(move |list| self.listed(list, Default::default(), room))
-            .map(|(_, _, job, part)| (*job, *part))
+            .flat_map(move |list| self.listed(list, Default::default(), free_capacity))
+            .map(|(_, _, job, entry)| (*job, *entry))
     }
 
-    /// Returns the job of each of a project's entries with one shape.
-    pub fn jobs(&self, shape: Shape, project: ProjectId) -> impl Iterator<Item = JobId> {
-        self.owners.members(shape, project).flat_map(move |(_, owner)| self.jobs_of_owner(shape, project, owner))
+    /// Returns the job of each of a project's entries with one requirement class.
+    pub fn jobs(&self, requirement_class: RequirementClass, project: ProjectId) -> impl Iterator<Item = JobId> {
+        self.owners
+            .members(requirement_class, project)
+            .flat_map(move |(_, owner)| self.jobs_of_owner(requirement_class, project, owner))
     }
 
-    fn jobs_of_owner(&self, shape: Shape, project: ProjectId, owner: UserId) -> impl Iterator<Item = JobId> {
-        let lists = Progress::ALL.map(|progress| List { shape, project, owner, progress });
+    fn jobs_of_owner(
+        &self,
+        requirement_class: RequirementClass,
+        project: ProjectId,
+        owner: UserId,
+    ) -> impl Iterator<Item = JobId> {
+        let lists = Progress::ALL.map(|progress| List { requirement_class, project, owner, progress });
         lists
             .into_iter()
-            .flat_map(|list| self.listed(list, Default::default(), const { &Room::UNLIMITED }))
+            .flat_map(|list| self.listed(list, Default::default(), const { &FreeCapacity::UNLIMITED }))
             .map(|(_, _, job, _)| *job)
     }
 
     pub(super) fn add_job(&mut self, job: JobId, project: ProjectId, owner: UserId, priority: u8) {
-        self.jobs.insert(job, Member { project, owner, priority, time: 0, has_had_turn: false, entries: Vec::new() });
+        self.jobs
+            .insert(job, Member { project, owner, priority, time: 0, has_been_served: false, entries: Vec::new() });
     }
 
     pub(super) fn remove_job(&mut self, job: JobId) {
-        self.set_parts(job, &[], Activity::Continuous);
+        self.set_entries(job, &[], Activity::Continuous);
         self.jobs.remove(&job);
     }
 
@@ -451,51 +493,62 @@ impl Queue {
         self.throttled.set_member(project, is_throttled);
     }
 
-    /// Replaces a job's entries. Each waiting part is given with a demand of its shape, and with its size.
+    /// Replaces a job's entries. Each entry is given with a demand of its requirement class, and with its size.
     ///
     /// If `activity` is `Arriving`, the job may have been idle, so the virtual times of the job, its owner and its
     /// project are raised to those of their competitors.
-    pub(super) fn set_parts(&mut self, job: JobId, parts: &[(Part, Cow<'_, Demand>, Resources)], activity: Activity) {
+    pub(super) fn set_entries(
+        &mut self,
+        job: JobId,
+        entries: &[(QueueEntry, Cow<'_, Demand>, Resources)],
+        activity: Activity,
+    ) {
         let old = self.jobs.get(&job).expect("the job is admitted");
-        let is_unchanged = old.entries.len() == parts.len()
-            && old.entries.iter().zip(parts).all(|(entry, (part, demand, size))| {
-                entry.part == *part && entry.size == *size && demand.has_shape_of(&self.shapes[entry.shape])
+        let is_unchanged = old.entries.len() == entries.len()
+            && old.entries.iter().zip(entries).all(|(waiting, (entry, demand, size))| {
+                waiting.entry == *entry
+                    && waiting.size == *size
+                    && demand.has_requirement_class_of(&self.requirement_classes[waiting.requirement_class])
             });
         if is_unchanged {
             return;
         }
         let old = old.clone();
         let mut new = Member { entries: Vec::new(), ..old };
-        for &(part, ref demand, size) in parts {
-            // Shapes are numbered and reference-counted. The old entries release theirs below.
-            let entry = Entry { part, shape: self.shapes.acquire(demand.shape()), size };
+        for &(entry, ref demand, size) in entries {
+            // Requirement classes are numbered and reference-counted. The old entries release theirs below.
+            let waiting = Waiting {
+                entry,
+                requirement_class: self.requirement_classes.acquire(demand.requirement_class()),
+                size,
+            };
             if activity == Activity::Arriving {
-                let floor = self.catch_up(&old, &entry);
+                let floor = self.catch_up(&old, &waiting);
                 // A new job (virtual time 0) starts slightly behind the floor. The offset shrinks with its priority, so
                 // that of several new jobs, the one with the highest priority is served first.
                 new.time = if new.time == 0 { floor + (STRIDE >> new.priority) } else { new.time.max(floor) };
             }
-            new.entries.push(entry);
+            new.entries.push(waiting);
         }
 
         let Member { project, owner, .. } = old;
-        for entry in &old.entries {
-            self.entries.remove(&old.key(job, entry));
+        for waiting in &old.entries {
+            self.entries.remove(&old.key(job, waiting));
         }
-        for entry in &new.entries {
-            self.entries.insert(new.key(job, entry), entry.size);
-            self.owners.list(entry.shape, project, owner);
-            self.projects.list(entry.shape, (), project);
+        for waiting in &new.entries {
+            self.entries.insert(new.key(job, waiting), waiting.size);
+            self.owners.list(waiting.requirement_class, project, owner);
+            self.projects.list(waiting.requirement_class, (), project);
         }
-        // Unlist the owner and the project from each shape for which they no longer have an entry.
-        for Entry { shape, .. } in old.entries {
-            if self.jobs_of_owner(shape, project, owner).next().is_none() {
-                self.owners.unlist(shape, project, owner);
+        // Unlist the owner and the project from each requirement class for which they no longer have an entry.
+        for Waiting { requirement_class, .. } in old.entries {
+            if self.jobs_of_owner(requirement_class, project, owner).next().is_none() {
+                self.owners.unlist(requirement_class, project, owner);
             }
-            if self.owners.members(shape, project).next().is_none() {
-                self.projects.unlist(shape, (), project);
+            if self.owners.members(requirement_class, project).next().is_none() {
+                self.projects.unlist(requirement_class, (), project);
             }
-            self.shapes.release(shape);
+            self.requirement_classes.release(requirement_class);
         }
         self.jobs.insert(job, new);
     }
@@ -506,20 +559,29 @@ impl Queue {
     /// own virtual time is stale.
     ///
     /// The caller raises the job's own virtual time to that result.
-    fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
-        let mut room = Room::default();
-        room.add(entry.size);
+    fn catch_up(
+        &mut self,
+        &Member { project, owner, priority, has_been_served, .. }: &Member,
+        waiting: &Waiting,
+    ) -> u128 {
+        let mut free_capacity = FreeCapacity::default();
+        free_capacity.add(waiting.size);
         let passed = &Passed::default();
-        let search = Search { shape: entry.shape, room: &room, passed, progress: &Progress::ALL };
+        let search = Search {
+            requirement_class: waiting.requirement_class,
+            free_capacity: &free_capacity,
+            passed,
+            progress: &Progress::ALL,
+        };
         // Find the first competitor on each level: among all projects, the project's owners, and the owner's jobs.
-        let among_projects = self.first(entry.shape, &room, passed);
+        let among_projects = self.first(waiting.requirement_class, &free_capacity, passed);
         let among_owners = self.first_of_project(&search, project);
         let among_jobs = self.first_of_owner(&search, project, owner);
         self.projects.catch_up((), project, among_projects.map(|competitor| competitor.project_time));
         self.owners.catch_up(project, owner, among_owners.map(|competitor| competitor.owner_time));
         let clock = self.job_clocks.get(&(project, owner)).copied();
         let floor = among_jobs.map(|competitor| competitor.job_time).or(clock).unwrap_or(0);
-        if has_had_turn {
+        if has_been_served {
             return floor;
         }
         // A new job waits behind its owner's first job that has already been served, unless it has a higher priority.
@@ -527,9 +589,9 @@ impl Queue {
         // at which new jobs enter would never advance.
         let started = Search { progress: &[Progress::Retrying, Progress::Continuing], ..search };
         // Prefer a started job that is no larger than this entry, and otherwise take one of any size.
-        let first_started = self
-            .first_of_owner(&started, project, owner)
-            .or_else(|| self.first_of_owner(&Search { room: &Room::UNLIMITED, ..started }, project, owner));
+        let first_started = self.first_of_owner(&started, project, owner).or_else(|| {
+            self.first_of_owner(&Search { free_capacity: &FreeCapacity::UNLIMITED, ..started }, project, owner)
+        });
         match first_started {
             Some(first) if self.jobs.get(&first.job).is_some_and(|job| job.priority >= priority) => {
                 first.job_time.max(floor)
@@ -553,14 +615,14 @@ impl Queue {
         self.projects.charge((), project, work * STRIDE / u128::from(project_weight));
         // This copy serves only to compute the entries' old keys.
         let before = Member { entries: Vec::new(), ..*member };
-        member.has_had_turn = true;
+        member.has_been_served = true;
         member.time += (work * STRIDE) >> priority;
         // The keys of the entries contain the job's virtual time, so they have to move. The owner and the project are
         // listed again at their new times too.
-        for entry in &member.entries {
-            self.entries.rekey(&before.key(job, entry), member.key(job, entry));
-            self.owners.list(entry.shape, project, owner);
-            self.projects.list(entry.shape, (), project);
+        for waiting in &member.entries {
+            self.entries.rekey(&before.key(job, waiting), member.key(job, waiting));
+            self.owners.list(waiting.requirement_class, project, owner);
+            self.projects.list(waiting.requirement_class, (), project);
         }
     }
 }

@@ -39,8 +39,8 @@
 //! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has
 //! one [`Record`]. The most common record, `Leased` with an empty history, is implied instead of being stored.
 
-use super::history::{self, History, Setbacks};
-use super::queue::{Part, Smallest};
+use super::history::{self, FailedAttempts, History};
+use super::queue::{QueueEntry, Smallest};
 use super::untouched::Untouched;
 use crate::cluster::Now;
 use crate::collections::{CowMap, ShardSet};
@@ -54,7 +54,7 @@ use serde::{Deserialize, Serialize};
 
 mod queries;
 
-pub(crate) use queries::Position;
+pub(crate) use queries::ShardPosition;
 
 /// How long after its backoff a shard of a built-in kind avoids the agents that have failed it.
 const AVOID_TIME: DurationMs = DurationMs(5_000);
@@ -127,7 +127,7 @@ enum Awaited {
     Requeue,
     Time(Elapsed),
     /// The shard has been waiting for an agent since this time.
-    Agent(Part, Elapsed),
+    Agent(QueueEntry, Elapsed),
 }
 
 /// The shards of an unfinished, admitted job.
@@ -276,7 +276,7 @@ impl JobWork {
         if !job.has_tasks() && (history.raised.is_some() || may_have_raced) {
             self.edit(job, shard, |record| {
                 record.state = ShardState::Done;
-                record.history.setbacks = Setbacks::default();
+                record.history.failed_attempts = FailedAttempts::default();
             });
         } else {
             self.take_record(job, shard);
@@ -297,7 +297,7 @@ impl JobWork {
         assert!(matches!(self.state(task), ShardState::Leased | ShardState::Pending(_)), "the task must have a result");
         self.edit(job, task, |record| {
             record.state = state;
-            record.history.setbacks = Setbacks::default();
+            record.history.failed_attempts = FailedAttempts::default();
         });
     }
 
@@ -322,7 +322,7 @@ impl JobWork {
                 }
                 // A shard of a built-in kind avoids the agents that have failed it for a while longer, so that others
                 // can connect. If it kept failing, the whole job would fail.
-                let avoids_agents = !history.setbacks.failed_by.is_empty() && !job.has_tasks();
+                let avoids_agents = !history.failed_attempts.failed_by.is_empty() && !job.has_tasks();
                 let avoids_until = if avoids_agents { ready_at.after(AVOID_TIME) } else { ready_at };
                 let wait = Wait { origin: now.index, ready_at, avoids_until };
                 *state = if ready_at > now.elapsed { ShardState::Backoff(wait) } else { ShardState::Queued(wait) };
@@ -346,10 +346,10 @@ impl JobWork {
     pub(super) fn retry(&mut self, job: &Job, shard: ShardIndex, agent: AgentId, attempt: AttemptNumber) -> EventIndex {
         let ShardState::Queued(wait) = *self.state(shard) else { panic!("only a queued shard can be retried") };
         self.edit(job, shard, |Record { state, history }| {
-            let is_restored = history.setbacks.lost.contains(&(agent, attempt));
+            let is_restored = history.failed_attempts.lost.contains(&(agent, attempt));
             let expected = if is_restored { history.last_attempt } else { history.last_attempt + 1 };
             assert!(attempt == expected, "attempt numbers must be consecutive");
-            history.setbacks.forget_loss(agent, attempt);
+            history.failed_attempts.forget_loss(agent, attempt);
             *state = ShardState::Leased;
         });
         wait.origin
@@ -434,9 +434,12 @@ impl Record {
                 // All retries of a job with tasks are queued under stage 0. Tasks that were added later have their own
                 // stages, but are scheduled with the requirements of the first.
                 let stage = if job.has_tasks() { 0 } else { job.stage_number_of(shard) };
-                let part =
-                    Part::Retries { stage, are_suspect: self.history.runs_alone(), stay_min: self.history.stay_min };
-                Some(Awaited::Agent(part, wait.ready_at))
+                let entry = QueueEntry::Retries {
+                    stage,
+                    are_suspect: self.history.runs_alone(),
+                    stay_min: self.history.stay_min,
+                };
+                Some(Awaited::Agent(entry, wait.ready_at))
             }
             _ => None,
         }

@@ -4,8 +4,8 @@
 //! and is lifted after a time that grows with the work that was lost.
 //!
 //! An example of a *shortage* is a full disk. The *limit* is the number of leases at which the agent gets no more. A
-//! *grant* is the set of leases from one assignment, and its `held` is how many leases the agent had right after that
-//! assignment.
+//! *grant* is the set of leases from one assignment, and its `leased_count` is how many leases the agent had right
+//! after that assignment.
 
 use super::{Grant, Scheduler};
 use crate::cluster::Now;
@@ -50,11 +50,11 @@ impl Scheduler {
     pub(crate) fn note_shortage(&mut self, e: &ShardReportedFailed, now: Now) -> RequeueReason {
         let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
         let grant = self.leases.find(e.agent, lease).expect("only live leases can end");
-        let worker = &self.workers[e.agent];
+        let agent = &self.fleet[e.agent];
         let age = now.elapsed.since(grant.assigned_at.elapsed);
         // Leases that the agent had at its previous report have met the same shortage.
-        let same_shortage = worker.shortage.filter(|earlier| earlier.reported > grant.assigned);
-        let was_alone = grant.held == 1 && worker.leases == 1 && same_shortage.is_none();
+        let same_shortage = agent.shortage.filter(|earlier| earlier.reported > grant.assigned);
+        let was_alone = grant.leased_count == 1 && agent.leases == 1 && same_shortage.is_none();
 
         let mut until = (now.elapsed.after(duration(grant, age)), e.job);
         if let Some(earlier) = same_shortage {
@@ -62,9 +62,9 @@ impl Scheduler {
         }
         // The limit is the number of shards that are still running, but at least half of those that ran at the time of
         // the assignment: if all of them have failed together, half may fit. It never exceeds the current limit.
-        let cpus = worker.capacity.cpus;
-        let remaining = worker.leases.min(cpus).saturating_sub(e.shards.count() as u32);
-        let leases_max = remaining.max(grant.held.min(cpus) / 2).clamp(1, worker.leases_max());
+        let cpus = agent.capacity.cpus;
+        let remaining = agent.leases.min(cpus).saturating_sub(e.shards.count() as u32);
+        let leases_max = remaining.max(grant.leased_count.min(cpus) / 2).clamp(1, agent.leases_max());
         // A finished job sets no limit, because a job's limits are lifted when it ends.
         if self.work.contains(&e.job) {
             self.set_shortage(e.agent, Some(Shortage { code: e.code, reported: now.index, leases_max, until }));
@@ -84,13 +84,13 @@ impl Scheduler {
 
     /// Sets or lifts an agent's limit.
     pub(super) fn set_shortage(&mut self, agent: AgentId, shortage: Option<Shortage>) {
-        if let Some(old) = self.workers[agent].shortage {
+        if let Some(old) = self.fleet[agent].shortage {
             self.shortages.remove(&(old.until, agent));
         }
         if let Some(new) = shortage {
             self.shortages.insert((new.until, agent));
         }
-        self.workers.update(agent, |worker| worker.shortage = shortage);
+        self.fleet.update(agent, |record| record.shortage = shortage);
     }
 
     /// Returns when the next limit is lifted.
@@ -118,11 +118,11 @@ impl Scheduler {
     /// Returns the shortage of an agent that would otherwise have room for a shard.
     pub(crate) fn shortage_in_the_way(&self, demand: &Demand) -> Option<Shortage> {
         let has_room = |agent: &AgentId| {
-            let worker = &self.workers[*agent];
-            worker.is_connected && worker.is_idle_for(demand) && self.workers.meets(*agent, demand)
+            let record = &self.fleet[*agent];
+            record.is_connected && record.is_idle_for(demand) && self.fleet.meets(*agent, demand)
         };
         let agent = self.shortages.iter().take(EXPLAINED_MAX).map(|(_, agent)| *agent).find(has_room)?;
-        self.workers[agent].shortage
+        self.fleet[agent].shortage
     }
 }
 

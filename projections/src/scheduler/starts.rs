@@ -58,7 +58,7 @@ impl Scheduler {
     }
 
     /// Returns how many more shards of a job may be assigned before some tasks have started.
-    pub fn start_room(&self, job: &Job) -> u64 {
+    pub fn starts_left(&self, job: &Job) -> u64 {
         if !job.has_tasks() {
             return u64::MAX;
         }

@@ -1,10 +1,10 @@
-//! How long a lease lasts: its term, its grace period after a disconnect, and the allowance that bounds its renewals.
+//! How long a lease lasts: its term, its grace period after a disconnect, and the timeout that bounds its renewals.
 //!
 //! All three grow with the size of the shard, which is its expected run time or, if that is more, its age.
 //!
 //! * The *term* is the time until the lease's `deadline`. From the middle of a term, the lease can be renewed.
 //! * The *grace period* is how long a disconnected agent keeps the lease.
-//! * The *allowance* is the time that the whole attempt may take. It ends at the lease's `limit`.
+//! * The *timeout* is the time that the whole attempt may take. It ends at the lease's `limit`.
 //!
 //! A *grant* is the set of leases from one assignment, which share these times. It is *withdrawn* if the consent to its
 //! tasks has ended. A *task* runs the client's own program and has a time limit, whereas a shard of a built-in kind has
@@ -37,9 +37,9 @@ const _: () = assert!(GRACE_MIN.0 < TERM_MS_MIN / 2 && limits::GRACE_MS_MAX < TE
 pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
-const ALLOWANCE_FACTOR: u64 = 16;
-const ALLOWANCE_MS_MIN: u64 = 600_000;
-const ALLOWANCE_MS_MAX: u64 = 30 * 86_400_000;
+const TIMEOUT_FACTOR: u64 = 16;
+const TIMEOUT_MS_MIN: u64 = 600_000;
+const TIMEOUT_MS_MAX: u64 = 30 * 86_400_000;
 /// The time that a task gets for file transfers, on top of its time limit.
 const TASK_TRANSFERS_MS: u64 = 600_000;
 /// A task gets this long to fetch its inputs, and at least as long to deliver its outputs.
@@ -51,7 +51,7 @@ const TRANSFER_BYTES_PER_MS_MIN: u64 = 16;
 /// is waiting and spot checks have no speculative attempts.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
-/// Each unanswered spot check multiplies the next one's allowance by this, in case the shard takes longer than
+/// Each unanswered spot check multiplies the next one's timeout by this, in case the shard takes longer than
 /// expected.
 const SPOT_CHECK_GROWTH: u64 = 4;
 
@@ -70,14 +70,14 @@ pub(crate) enum Grace {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     pub expected: DurationMs,
-    pub allowance: DurationMs,
+    pub timeout: DurationMs,
 }
 
 impl Terms {
     /// Returns how long the lease lasts before its first renewal.
     pub fn first_term(self, cluster: &Cluster) -> DurationMs {
         let term = term(self.expected);
-        if cluster.storage_outage().is_some() { term } else { term.min(self.allowance) }
+        if cluster.storage_outage().is_some() { term } else { term.min(self.timeout) }
     }
 }
 
@@ -91,7 +91,7 @@ impl Grant {
         self.deadline < self.effective_limit(cluster) && self.renew_at <= cluster.deadline(at)
     }
 
-    /// Returns the end of the allowance, which does not apply while the hub's storage may be holding the attempt up.
+    /// Returns the end of the timeout, which does not apply while the hub's storage may be holding the attempt up.
     pub(crate) fn effective_limit(&self, cluster: &Cluster) -> Deadline {
         let is_waived = cluster.storage_outage().is_some() && self.withdrawn.is_none();
         if is_waived { Deadline(u64::MAX) } else { self.limit }
@@ -120,7 +120,7 @@ pub(super) fn halfway(cluster: &Cluster, start: Timestamp, term: DurationMs) -> 
 }
 
 impl Scheduler {
-    /// Returns how long new leases of `shards` on `agent` are expected to take, and their allowance. Both count from
+    /// Returns how long new leases of `shards` on `agent` are expected to take, and their timeout. Both count from
     /// the assignment.
     ///
     /// `role` says whether the leases are work or spot checks. `overruns` is the number of earlier attempts at them
@@ -133,49 +133,52 @@ impl Scheduler {
         role: Role,
         overruns: u32,
     ) -> Terms {
-        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases
-        // of its own spot checks until they expire.
-        let assumed_ms = |job: &Job, shard: ShardIndex| {
-            if let Some(tasks) = job.tasks() {
-                return tasks.times.typical().0;
-            }
-            let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
-            self.expected_ns(job, agent, cost_ns).max(cost_ns) / 1_000_000
-        };
         let job = &jobs[id];
-        let shard_ms = assumed_ms(job, shards.0[0].first);
+        let first_shard = shards.0[0].first;
         // The turnaround is the job's typical time from an assignment to the acceptance of its result.
-        let expected_ms = job.turnaround_ms().max(shard_ms);
-        if let Some(limit) = job.time_limit(shards.0[0].first) {
+        let expected_ms = job.turnaround_ms().max(self.assumed_run_ms(job, first_shard, agent));
+        let overrun_factor = 2u64.saturating_pow(overruns);
+        let timeout_ms = if let Some(limit) = job.time_limit(first_shard) {
             // A task is allowed its time limit plus time for transfers. Only the latter doubles after each overrun: the
             // agent enforces the time limit, so the program itself cannot have caused the delay.
-            let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS_MAX);
-            let allowance = DurationMs(limit.0.saturating_add(transfers_ms));
-            return Terms { expected: DurationMs(expected_ms), allowance };
-        }
-        let allowance_ms = if role.is_work() {
+            let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(overrun_factor).min(TIMEOUT_MS_MAX);
+            limit.0.saturating_add(transfers_ms)
+        } else if role.is_work() {
             // Allow for downloading the inputs that the agent lacks, and for uploading outputs of the same size.
-            let transfer_ms = self.lacking_bytes(job, shards.0[0].first, agent) / TRANSFER_BYTES_PER_MS_MIN * 2;
-            expected_ms
-                .saturating_mul(ALLOWANCE_FACTOR)
-                .max(ALLOWANCE_MS_MIN)
-                .saturating_add(transfer_ms)
-                .saturating_mul(2u64.saturating_pow(overruns))
+            let transfer_ms = self.lacking_bytes(job, first_shard, agent) / TRANSFER_BYTES_PER_MS_MIN * 2;
+            let run_ms = expected_ms.saturating_mul(TIMEOUT_FACTOR).max(TIMEOUT_MS_MIN);
+            run_ms.saturating_add(transfer_ms).saturating_mul(overrun_factor).min(TIMEOUT_MS_MAX)
         } else {
-            // A spot check waits for the prefetched shards ahead of it, and for the rest of its group.
-            let work_ahead = self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE);
-            let work_ahead =
-                work_ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
-            let cpus = u64::from(self.workers[agent].cpus().unwrap_or(1));
-            let queue_ms = work_ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
             // The download time is capped, because an agent can influence the estimate of its own bandwidth.
-            let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS_MIN);
-            let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
-            own_ms
-                .saturating_mul(SPOT_CHECK_GROWTH.saturating_pow(overruns))
-                .max(queue_ms.saturating_mul(SPOT_CHECK_FACTOR))
+            let download_ms = (self.download_us(job, first_shard, agent) / 1000).min(TIMEOUT_MS_MIN);
+            let check_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
+            let check_ms = check_ms.saturating_mul(SPOT_CHECK_GROWTH.saturating_pow(overruns));
+            let queue_ms = self.queue_ms(jobs, (id, shards), agent).saturating_mul(SPOT_CHECK_FACTOR);
+            check_ms.max(queue_ms).min(TIMEOUT_MS_MAX)
         };
-        Terms { expected: DurationMs(expected_ms), allowance: DurationMs(allowance_ms.min(ALLOWANCE_MS_MAX)) }
+        Terms { expected: DurationMs(expected_ms), timeout: DurationMs(timeout_ms) }
+    }
+
+    /// Returns how long `agent` is assumed to need for a shard.
+    fn assumed_run_ms(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
+        if let Some(tasks) = job.tasks() {
+            return tasks.times.typical().0;
+        }
+        // The cost model is a floor: a dishonest agent that responds instantly must not be able to shorten the leases
+        // of its own spot checks until they expire.
+        let cost_ns = job.stage_of(shard).map_or(0, |stage| stage.shard_cost_ns);
+        self.expected_ns(job, agent, cost_ns).max(cost_ns) / 1_000_000
+    }
+
+    /// Returns how long the last of these new shards would wait in the agent's own queue: for the prefetched shards
+    /// that are there already, and for the other new ones.
+    fn queue_ms(&self, jobs: &Jobs, (id, shards): (JobId, &Runs), agent: AgentId) -> u64 {
+        let run_ms = |job: JobId, shards: &Runs| self.assumed_run_ms(&jobs[job], shards.0[0].first, agent);
+        let mut work_ms = run_ms(id, shards) * (shards.count() - 1);
+        for grant in self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE) {
+            work_ms = work_ms.saturating_add(run_ms(grant.job, &grant.shards) * grant.shards.count());
+        }
+        work_ms / u64::from(self.fleet[agent].cpus().unwrap_or(1))
     }
 
     /// Returns the event that renews those of an agent's grants that it is still working on, or `None` if none is due.
@@ -230,7 +233,7 @@ impl Scheduler {
     /// Gives every attempt back the time that an outage of the storage may have cost it, and some `slack`.
     ///
     /// `outage` is how long the outage has lasted.
-    pub(crate) fn extend_allowances(&mut self, outage: DurationMs, slack: DurationMs, now: Elapsed) {
+    pub(crate) fn extend_timeouts(&mut self, outage: DurationMs, slack: DurationMs, now: Elapsed) {
         let holders: BTreeSet<AgentId> = self.leases.iter().map(|(agent, _)| agent).collect();
         for agent in holders {
             self.leases.retime(agent, |grant| {
@@ -246,11 +249,11 @@ impl Scheduler {
     }
 
     /// Gives an attempt the time by which its limit has been raised.
-    pub(crate) fn extend_allowance(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
+    pub(crate) fn extend_timeout(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
         self.leases.add_to_limit(agent, assigned, extra, now);
     }
 
-    /// Extends the allowance of an attempt that has entered a phase, so that it gets the full time for that phase
+    /// Extends the timeout of an attempt that has entered a phase, so that it gets the full time for that phase
     /// however long the earlier ones took.
     pub(crate) fn allow_phase(
         &mut self,
@@ -266,7 +269,7 @@ impl Scheduler {
             return;
         };
         let age = grant.age(cluster.timeline().now().elapsed);
-        let allowance = match status.phase {
+        let timeout = match status.phase {
             // Here, `limit` is the task's time limit, and the grace period is the extra time that the program gets to
             // stop.
             Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
@@ -275,25 +278,25 @@ impl Scheduler {
             _ => TASK_PHASE.max(age),
         };
         let assigned = grant.assigned;
-        // The new allowance counts from now. `extend_limit` never lowers the limit.
-        let allowance_end = cluster.deadline(at.after(allowance));
+        // The new timeout counts from now. `extend_limit` never lowers the limit.
+        let timeout_at = cluster.deadline(at.after(timeout));
         if grant.withdrawn.is_none() {
-            self.leases.extend_limit(agent, assigned, allowance_end);
+            self.leases.extend_limit(agent, assigned, timeout_at);
         }
     }
 
     /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
-        let before = &self.workers[e.agent];
+        let before = &self.fleet[e.agent];
         let capacity = e.capabilities.resources(e.cpus);
         // Prefetched tasks may have reserved more than the agent ever had.
         let in_use = before.reserved.at_most(before.capacity);
         // GPUs are left out of this comparison, and checked for each lease below, so that losing a GPU ends only the
         // leases that use it.
         let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..in_use });
-        self.workers.connect(e, now);
+        self.fleet.connect(e, now);
         // Note the tasks that the agent has kept running, so that it can get back the leases that it has lost.
-        self.notes.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
+        self.pending_work.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         self.leases.retime(e.agent, |grant| {
             if has_room && grant.gpus.is_within(capacity) {
                 grant.renew(cluster, now.at);
@@ -306,7 +309,7 @@ impl Scheduler {
 
     /// Ends a session, and cuts the terms of the agent's leases short to their grace periods.
     pub(crate) fn disconnect(&mut self, agent: AgentId, grace: Grace, cluster: &Cluster, at: Timestamp) {
-        self.workers.disconnect(agent, cluster.timeline().now().elapsed);
+        self.fleet.disconnect(agent, cluster.timeline().now().elapsed);
         self.leases.retime(agent, |grant| {
             let grace_end = match grace {
                 // A deadline of zero has already passed, so the leases end at once.

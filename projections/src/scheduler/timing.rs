@@ -2,7 +2,8 @@
 //! for detecting slow agents.
 //!
 //! A sample is the time from the assignment of a grant to the acceptance of its last result. While an agent holds
-//! `held` leases and runs `cpus` of them at a time, one lease accounts for `cpus / held` of that time (Little's law).
+//! `leased_count` leases and runs `cpus` of them at a time, one lease accounts for `cpus / leased_count` of that time
+//! (Little's law).
 //!
 //! The *cost model* is a job's own estimate of the time for one shard, and a *grant* is the set of leases from one
 //! assignment.
@@ -80,7 +81,7 @@ pub(crate) struct Sample {
     /// The time from assignment to acceptance.
     pub turnaround_ms: u64,
     /// Leases that the agent held after the assignment.
-    pub held: u32,
+    pub leased_count: u32,
     pub cpus: u32,
     /// The cost model's time for one shard.
     pub shard_cost_ns: u64,
@@ -96,7 +97,7 @@ impl Sample {
     fn took_us(&self) -> u64 {
         let cpus = u64::from(self.cpus.max(1));
         let turnaround_us = u128::from(self.turnaround_ms) * 1000;
-        quotient(turnaround_us * u128::from(cpus), cpus.max(u64::from(self.held)))
+        quotient(turnaround_us * u128::from(cpus), cpus.max(u64::from(self.leased_count)))
     }
 
     /// Returns the time taken as a percentage of the average of the agent's class.

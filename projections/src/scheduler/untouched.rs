@@ -3,7 +3,7 @@
 //! Such shards are *untouched*, and a *run* is an inclusive range of them. A run's *size* is the resources that its
 //! first shard needs, and its `origin` is the event that queued it. Runs are stored under their last shard.
 
-use super::queue::{Room, Smallest};
+use super::queue::{FreeCapacity, Smallest};
 use crate::collections::{Bound, CowMap};
 use crate::jobs::Job;
 use forge_event::{EventIndex, Resources, Run, ShardIndex};
@@ -69,9 +69,12 @@ impl Untouched {
         self.runs.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
     }
 
-    /// Returns the first run from this shard on that starts with a shard that fits into `room`.
-    pub(crate) fn first_fitting(&self, from: ShardIndex, room: &Room) -> Option<Run> {
-        self.runs.search(from..=ShardIndex::MAX, |Smallest(size)| room.fits(*size)).next().map(|(_, run)| run.shards)
+    /// Returns the first run from this shard on that starts with a shard that fits into `free_capacity`.
+    pub(crate) fn first_fitting(&self, from: ShardIndex, free_capacity: &FreeCapacity) -> Option<Run> {
+        self.runs
+            .search(from..=ShardIndex::MAX, |Smallest(size)| free_capacity.fits(*size))
+            .next()
+            .map(|(_, run)| run.shards)
     }
 
     /// Returns the least amount of each resource with which a run starts.

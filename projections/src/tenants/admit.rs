@@ -101,7 +101,7 @@ impl Tenants {
         let count_max = project.blob_count_max();
         let used = self.blobs.usage(e.project);
         // A blob that a job writes may take the project beyond its quota, so `room` can be more than the quota leaves.
-        let room = self.blob_room(e.project, e.job);
+        let room = self.blob_quota_left(e.project, e.job);
         ensure(e.bytes <= room.bytes && room.blobs > 0, || Rejection::QuotaExceeded {
             detail: alloc::format!(
                 "a blob of {} bytes would exceed the quota of project `{}`: {} of {bytes_max} bytes and {} of {count_max} \

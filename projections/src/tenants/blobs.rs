@@ -1,20 +1,20 @@
 //! The index of durable blobs. Their contents are not in the log.
 //!
-//! A project has a blob for as long as something *holds* it:
+//! A project has a blob for as long as something *references* it:
 //!
-//! * An upload holds it until it is deleted. An *implicit* upload holds it only until a job uses it, and each job that
-//!   does holds it until the job is deleted.
-//! * An unfinished job holds its inputs and everything that it writes. Until its *manifest* (its list of files) has
-//!   been read, any blob may be one of its inputs, so those that lose their last holder are *spared* until then.
-//! * A job that succeeded holds its outputs until the job is deleted.
+//! * An upload references it until it is deleted. An *implicit* upload references it only until a job uses it, and each
+//!   job that does references it until the job is deleted.
+//! * An unfinished job references its inputs and everything that it writes. Until its *manifest* (its list of files)
+//!   has been read, any blob may be one of its inputs, so those that lose their last referrer are *spared* until then.
+//! * A job that succeeded references its outputs until the job is deleted.
 //! * So does a job with tasks, however it ended. Its outputs are all that it wrote.
 //!
 //! What tasks upload is only counted here; see [`TaskBlobs`]. The same goes for all but the latest blobs of the
 //! additions to an open job.
 //!
-//! An upload is *implicit* if a client made it only in order to submit a job. Each such upload is a *claim* on the blob
-//! (`claim_count`), which a job takes over when it uses the blob. An *addition* adds tasks to a job that is still open.
-//! `Blobs::update` has to follow every change to a blob's holders, because it removes a blob that has none.
+//! An upload is *implicit* if a client made it only in order to submit a job. Each such upload is a *pin* on the blob
+//! (`pin_count`), which a job takes over when it uses the blob. An *addition* adds tasks to a job that is still open.
+//! `Blobs::update` has to follow every change to a blob's referrers, because it removes a blob that has none.
 
 use super::user_storage::UserStorage;
 use super::{TaskBlobs, Upload};
@@ -28,7 +28,7 @@ use forge_event::{BlobRecorded, Digest, DurationMs, EventIndex, JobId, ProjectId
 use serde::{Deserialize, Serialize};
 
 /// How long an implicit upload waits for a job to use it.
-pub const UNCLAIMED_TIME_MAX: DurationMs = DurationMs(86_400_000);
+pub const PIN_TIME_MAX: DurationMs = DurationMs(86_400_000);
 /// How many blobs of a job's additions stay in this index, where clients can see that they need not upload them again.
 const ADDED_BLOBS_MAX: usize = 256;
 
@@ -40,7 +40,7 @@ pub struct Blob {
     pub recorded: EventIndex,
     /// The user who first stored the blob, and towards whose storage the blob counts.
     pub stored_by: Option<UserId>,
-    /// Whether an upload holds the blob.
+    /// Whether an upload references the blob.
     pub is_uploaded: bool,
     /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit
     /// one.
@@ -48,10 +48,11 @@ pub struct Blob {
     /// Whether the blob has ever been uploaded implicitly.
     pub is_implicit: bool,
     /// How many implicit uploads still wait for their job. Several clients may be about to use the same file.
-    pub claim_count: u32,
+    #[serde(rename = "claim_count")]
+    pub pin_count: u32,
     /// See [`BlobRecorded::is_private`].
     pub is_private: bool,
-    /// The number of finished jobs that hold the blob.
+    /// The number of finished jobs that reference the blob.
     pub finished_count: u64,
     /// When the blob was last stored, or a job that used it finished. An upload's retention period starts here.
     pub used_at: Timestamp,
@@ -86,11 +87,11 @@ impl BlobUsage {
     }
 }
 
-/// The size of the blobs that a job holds.
+/// The size of the blobs that a job references.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Footprint {
     pub bytes: u64,
-    /// The part that nothing else holds, which deleting the job frees.
+    /// The part that nothing else references, which deleting the job frees.
     pub exclusive_bytes: u64,
 }
 
@@ -104,7 +105,7 @@ impl Footprint {
 /// Identifies an attempt within its job: the `shard.assigned` event, and the shard.
 pub(crate) type Attempt = (EventIndex, ShardIndex);
 
-/// Which project has which blobs, and what holds them.
+/// Which project has which blobs, and what references them.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Blobs {
     /// Keyed by digest first, so that a node can ask whether any project still needs a file.
@@ -113,20 +114,22 @@ pub struct Blobs {
     of_project: CowMap<(ProjectId, EventIndex), Digest>,
     usage: CowMap<ProjectId, BlobUsage>,
     of_users: UserStorage,
-    /// What each job holds, and whether it has declared it an output.
+    /// What each job references, and whether it has declared it an output.
     of_job: CowMap<((ProjectId, JobId), Digest), bool>,
     /// The entries of `of_job`, indexed by blob.
-    holders: CowSet<((ProjectId, Digest), JobId)>,
-    /// The uploads that no job holds, by [`Blob::used_at`].
+    #[serde(rename = "holders")]
+    referrers: CowSet<((ProjectId, Digest), JobId)>,
+    /// The uploads that no job references, by [`Blob::used_at`].
     unused: CowSet<(ProjectId, (Timestamp, Digest))>,
     /// The unused uploads that were made only in order to submit a job, oldest first.
-    unclaimed: CowSet<(Timestamp, (ProjectId, Digest))>,
+    #[serde(rename = "unclaimed")]
+    pinned_only: CowSet<(Timestamp, (ProjectId, Digest))>,
     of_tasks: TaskBlobs,
-    /// The blobs that each unfinished job holds here for its additions, oldest first.
+    /// The blobs that each unfinished job references here for its additions, oldest first.
     added: CowMap<JobId, VecDeque<Digest>>,
-    /// Unfinished jobs that do not hold all the files in their manifest yet.
+    /// Unfinished jobs that do not reference all the files in their manifest yet.
     unlisted: CowSet<(ProjectId, JobId)>,
-    /// Blobs without a holder that are kept because a job's unread manifest may list them, each with the newest such
+    /// Blobs without a referrer that are kept because a job's unread manifest may list them, each with the newest such
     /// job.
     spared: CowMap<(ProjectId, Digest), JobId>,
     /// The blobs that each running attempt has uploaded, whether or not they were new.
@@ -135,7 +138,7 @@ pub struct Blobs {
     removed_count: u64,
 }
 
-impl_root!(Blobs { known, of_project, usage, of_users, of_job, holders, unused, unclaimed, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
+impl_root!(Blobs { known, of_project, usage, of_users, of_job, referrers, unused, pinned_only, of_tasks, added, unlisted, spared, uploads, upload_totals; removed_count });
 
 /// What a blob is to the job that refers to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -207,20 +210,20 @@ impl Blobs {
         self.usage.iter().map(|(_, usage)| usage.bytes).sum()
     }
 
-    /// Returns the size of the blobs that each job of a project holds, and how much of that nothing else holds. This
-    /// reads all of the jobs' holds.
+    /// Returns the size of the blobs that each job of a project references, and how much of that nothing else
+    /// references. This reads all of the jobs' references.
     pub fn footprints(&self, project: ProjectId) -> BTreeMap<JobId, Footprint> {
         let mut footprints: BTreeMap<JobId, Footprint> = BTreeMap::new();
         let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
         for (((_, job), digest), _) in holds.take_while(|(((entry_project, _), _), _)| *entry_project == project) {
             let blob = self.get(project, digest).expect("a blob exists while it is held");
-            let is_shared = blob.is_uploaded || blob.claim_count > 0 || self.holders(project, digest).nth(1).is_some();
+            let is_shared = blob.is_uploaded || blob.pin_count > 0 || self.referrers(project, digest).nth(1).is_some();
             footprints.entry(*job).or_default().add(blob.bytes, is_shared);
         }
-        // Task uploads are known only as one total per `source` job, which the jobs that reuse it hold as well.
+        // Task uploads are known only as one total per `source` job, which the jobs that reuse it reference as well.
         for (source, bytes) in self.of_tasks.sizes(project) {
-            let is_shared = self.of_tasks.holders(source).nth(1).is_some();
-            for job in self.of_tasks.holders(source) {
+            let is_shared = self.of_tasks.referrers(source).nth(1).is_some();
+            for job in self.of_tasks.referrers(source) {
                 footprints.entry(job).or_default().add(bytes, is_shared);
             }
         }
@@ -238,12 +241,12 @@ impl Blobs {
     }
 
     /// Returns whether a job keeps a blob from being deleted.
-    pub fn is_held_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
+    pub fn is_referenced_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
         self.of_job.contains(&((project, job), *digest))
     }
 
     /// Returns whether a job keeps any of a project's blobs from being deleted.
-    pub fn is_holder(&self, project: ProjectId, job: JobId) -> bool {
+    pub fn has_references(&self, project: ProjectId, job: JobId) -> bool {
         let is_of_project = |source| self.of_tasks.project(source) == Some(project);
         self.of_job.of((project, job)).next().is_some() || self.of_tasks.sources_of(job).into_iter().any(is_of_project)
     }
@@ -253,19 +256,19 @@ impl Blobs {
         self.of_job.get(&((project, job), *digest)) == Some(&true)
     }
 
-    /// Returns the jobs that hold a blob, oldest first.
-    pub fn holders(&self, project: ProjectId, digest: &Digest) -> impl Iterator<Item = JobId> {
-        self.holders.of((project, *digest)).copied()
+    /// Returns the jobs that reference a blob, oldest first.
+    pub fn referrers(&self, project: ProjectId, digest: &Digest) -> impl Iterator<Item = JobId> {
+        self.referrers.of((project, *digest)).copied()
     }
 
-    /// Returns the uploads that no job holds with their [`Blob::used_at`], least recently used first.
+    /// Returns the uploads that no job references with their [`Blob::used_at`], least recently used first.
     pub fn unused(&self, project: ProjectId) -> impl Iterator<Item = (Timestamp, Digest)> {
         self.unused.of(project).copied()
     }
 
     /// Returns the implicit uploads that no job has used with their [`Blob::used_at`], oldest first.
-    pub fn unclaimed(&self) -> impl Iterator<Item = (Timestamp, (ProjectId, Digest))> {
-        self.unclaimed.iter().copied()
+    pub fn pinned_only(&self) -> impl Iterator<Item = (Timestamp, (ProjectId, Digest))> {
+        self.pinned_only.iter().copied()
     }
 
     /// Returns the totals of the blobs that tasks have uploaded.
@@ -327,7 +330,7 @@ impl Blobs {
         self.upload_totals.take_of(job);
     }
 
-    /// Drops the count of what an attempt has uploaded. Its job still holds the blobs.
+    /// Drops the count of what an attempt has uploaded. Its job still references the blobs.
     pub(crate) fn forget_uploads(&mut self, job: JobId, attempt: Attempt) {
         for digest in Vec::from_iter(self.uploads(job, attempt)) {
             self.upload_totals.remove(&(job, attempt));
@@ -335,7 +338,7 @@ impl Blobs {
         }
     }
 
-    /// Records a blob, which its job or else the upload then holds. `role` is what the blob is to that job.
+    /// Records a blob, which its job or else the upload then references. `role` is what the blob is to that job.
     pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, role: BlobRole, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
             let blob =
@@ -346,12 +349,12 @@ impl Blobs {
             self.usage.get_or_default(e.project).add(e.bytes);
         }
         if let Some(job) = e.job {
-            self.add_holder(e.project, e.digest, job, role);
+            self.add_reference(e.project, e.digest, job, role);
         }
         self.update(e.project, e.digest, |blob| {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
             blob.is_implicit |= e.is_implicit;
-            blob.claim_count = blob.claim_count.saturating_add(e.is_implicit.into());
+            blob.pin_count = blob.pin_count.saturating_add(e.is_implicit.into());
             // Only someone who has shown the contents can make a blob public. With `is_reused`, the client has skipped
             // the upload and sent only the digest.
             if !e.is_private && !e.is_reused {
@@ -368,7 +371,7 @@ impl Blobs {
 
     /// Records a client's upload. It does not rename a colleague's upload of the same contents.
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
-        let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
+        let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.pin_count > 0);
         let colleagues_upload = existing.filter(|blob| blob.owner != user).cloned();
         // The role matters only if a job has written the blob. The files that a job names are its outputs.
         let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
@@ -385,38 +388,39 @@ impl Blobs {
         });
     }
 
-    /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that hold them now.
+    /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that reference them
+    /// now.
     ///
-    /// Each blob gets one more claim, as if it had just been uploaded implicitly. Blobs that are missing or not visible
+    /// Each blob gets one more pin, as if it had just been uploaded implicitly. Blobs that are missing or not visible
     /// are skipped.
     pub(crate) fn pin(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
         for digest in digests {
             if self.visible(project, digest).is_some() {
                 self.update(project, *digest, |blob| {
                     blob.is_implicit |= !blob.is_uploaded;
-                    blob.claim_count = blob.claim_count.saturating_add(1);
+                    blob.pin_count = blob.pin_count.saturating_add(1);
                     blob.used_at = at;
                 });
             }
         }
     }
 
-    /// Has an unfinished job hold blobs that the project has.
-    pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
+    /// Has an unfinished job reference blobs that the project has.
+    pub(crate) fn reference_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
-            self.add_holder(project, *digest, job, BlobRole::Other);
-            self.update(project, *digest, |blob| blob.claim_count = blob.claim_count.saturating_sub(1));
+            self.add_reference(project, *digest, job, BlobRole::Other);
+            self.update(project, *digest, |blob| blob.pin_count = blob.pin_count.saturating_sub(1));
         }
     }
 
-    /// Notes that a job is about to hold a blob for an addition.
+    /// Notes that a job is about to reference a blob for an addition.
     pub(crate) fn note_added(&mut self, project: ProjectId, job: JobId, digest: Digest) {
-        if !self.is_held_by(project, &digest, job) {
+        if !self.is_referenced_by(project, &digest, job) {
             self.added.get_or_default(job).push_back(digest);
         }
     }
 
-    /// If a job holds too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
+    /// If a job references too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
     ///
     /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob), or `None` if the job is
     /// within the limit. `owner` is the job's owner, towards whose storage the blob then counts.
@@ -430,19 +434,19 @@ impl Blobs {
         let digest = self.added.get_mut(&job).filter(|added| added.len() > ADDED_BLOBS_MAX)?.pop_front()?;
         let evicted = self.get(project, &digest).expect("a blob exists while it is held").clone();
         self.record_of_task(project, job, owner, evicted.bytes);
-        self.remove_holder(project, digest, job);
+        self.remove_reference(project, digest, job);
         self.update(project, digest, |blob| blob.used_at = now.at);
         Some((digest, evicted))
     }
 
-    /// If `holder` holds the blobs that the tasks of `source` have uploaded, makes `job` hold them too.
-    pub(crate) fn share_task_uploads(&mut self, source: JobId, holder: JobId, job: JobId) {
-        if self.of_tasks.is_held_by(source, holder) {
+    /// If `referrer` references the blobs that the tasks of `source` have uploaded, makes `job` reference them too.
+    pub(crate) fn share_task_uploads(&mut self, source: JobId, referrer: JobId, job: JobId) {
+        if self.of_tasks.is_referenced_by(source, referrer) {
             self.of_tasks.hold(source, job);
         }
     }
 
-    /// Records whether a job's manifest has yet to be read. Blobs that nothing holds are spared while an unread
+    /// Records whether a job's manifest has yet to be read. Blobs that nothing references are spared while an unread
     /// manifest may list them, so reading one removes those that no other unread manifest can need.
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
@@ -462,19 +466,19 @@ impl Blobs {
         }
     }
 
-    /// Releases what a job holds when it finishes, except implicit uploads, and the outputs that it keeps.
+    /// Releases what a job references when it finishes, except implicit uploads, and the outputs that it keeps.
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, outputs: Outputs, at: Timestamp) {
         self.forget_all_uploads(job);
         self.added.remove(&job);
         self.set_manifest_unread(project, job, false);
-        for (digest, is_output) in self.held_by(project, job) {
+        for (digest, is_output) in self.referenced_by(project, job) {
             let is_kept = (is_output && outputs == Outputs::Keep)
                 || self.get(project, &digest).is_some_and(|blob| blob.is_implicit);
             if !is_kept {
-                self.remove_holder(project, digest, job);
+                self.remove_reference(project, digest, job);
             }
             self.update(project, digest, |blob| {
-                // `finished_count` is the number of finished jobs that hold the blob.
+                // `finished_count` is the number of finished jobs that reference the blob.
                 if is_kept {
                     blob.finished_count += 1;
                 }
@@ -483,15 +487,15 @@ impl Blobs {
         }
     }
 
-    /// Releases all that a finished job holds.
+    /// Releases all that a finished job references.
     pub(crate) fn delete_job(&mut self, project: ProjectId, job: JobId) {
-        // Release what tasks have uploaded first. Only the totals that no other job holds are freed.
+        // Release what tasks have uploaded first. Only the totals that no other job references are freed.
         for (owner, freed) in self.of_tasks.release(job) {
             self.of_users.free(project, owner, freed.bytes);
             self.free(project, freed);
         }
-        for (digest, _) in self.held_by(project, job) {
-            self.remove_holder(project, digest, job);
+        for (digest, _) in self.referenced_by(project, job) {
+            self.remove_reference(project, digest, job);
             self.update(project, digest, |blob| blob.finished_count -= 1);
         }
     }
@@ -499,45 +503,46 @@ impl Blobs {
     pub(crate) fn delete_upload(&mut self, project: ProjectId, digest: Digest) {
         self.update(project, digest, |blob| {
             blob.is_uploaded = false;
-            blob.claim_count = 0;
+            blob.pin_count = 0;
         });
     }
 
-    /// Returns the blobs that a job holds, each with whether it is one of the job's outputs.
-    pub fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
+    /// Returns the blobs that a job references, each with whether it is one of the job's outputs.
+    pub fn referenced_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
         self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
     }
 
-    fn add_holder(&mut self, project: ProjectId, digest: Digest, job: JobId, role: BlobRole) {
+    fn add_reference(&mut self, project: ProjectId, digest: Digest, job: JobId, role: BlobRole) {
         *self.of_job.get_or_default(((project, job), digest)) |= role == BlobRole::Output;
-        self.holders.insert(((project, digest), job));
+        self.referrers.insert(((project, digest), job));
     }
 
-    fn remove_holder(&mut self, project: ProjectId, digest: Digest, job: JobId) {
+    fn remove_reference(&mut self, project: ProjectId, digest: Digest, job: JobId) {
         self.of_job.remove(&((project, job), digest));
-        self.holders.remove(&((project, digest), job));
+        self.referrers.remove(&((project, digest), job));
     }
 
-    /// Changes a blob, and removes it if nothing holds it any more. Call it after every change to its holders.
+    /// Changes a blob, and removes it if nothing references it any more. Call it after every change to its referrers.
     fn update(&mut self, project: ProjectId, digest: Digest, change: impl FnOnce(&mut Blob)) {
-        let is_held = self.holders(project, &digest).next().is_some();
+        let is_referenced = self.referrers(project, &digest).next().is_some();
         let blob = self.known.get_mut(&(digest, project)).expect("a blob exists while it is held");
-        // Take the blob out of the indexes for blobs that no job holds. It is put back below where that still applies.
+        // Take the blob out of the indexes for blobs that no job references. It is put back below where that still
+        // applies.
         self.unused.remove(&(project, (blob.used_at, digest)));
-        self.unclaimed.remove(&(blob.used_at, (project, digest)));
+        self.pinned_only.remove(&(blob.used_at, (project, digest)));
         self.spared.remove(&(project, digest));
         change(blob);
-        let Blob { is_uploaded, claim_count, used_at, .. } = *blob;
-        if is_held {
+        let Blob { is_uploaded, pin_count, used_at, .. } = *blob;
+        if is_referenced {
             return;
         }
-        // No job holds the blob, but an upload or a claim does. Index it by its last use, so that it can expire.
-        if is_uploaded || claim_count > 0 {
-            self.unclaimed.set_member((used_at, (project, digest)), !is_uploaded);
+        // No job references the blob, but an upload or a pin does. Index it by its last use, so that it can expire.
+        if is_uploaded || pin_count > 0 {
+            self.pinned_only.set_member((used_at, (project, digest)), !is_uploaded);
             self.unused.insert((project, (used_at, digest)));
             return;
         }
-        // Nothing holds the blob. Spare it while the project has a job whose unread manifest may list it.
+        // Nothing references the blob. Spare it while the project has a job whose unread manifest may list it.
         let newest_unread = self.unlisted.before(&(project, JobId(u64::MAX))).next().copied();
         match newest_unread.filter(|(entry_project, _)| *entry_project == project) {
             Some((_, job)) => drop(self.spared.insert((project, digest), job)),

@@ -12,7 +12,7 @@ mod task_blobs;
 mod user_storage;
 mod users;
 
-pub use blobs::{Blob, BlobUsage, Blobs, UNCLAIMED_TIME_MAX};
+pub use blobs::{Blob, BlobUsage, Blobs, PIN_TIME_MAX};
 pub(crate) use blobs::{BlobRole, Outputs};
 pub(crate) use project::next_midnight;
 pub use project::{ACCUMULATOR_BYTES_MAX, BLOB_BYTES_MAX, BLOB_COUNT_MAX, Project};
@@ -154,7 +154,7 @@ impl Tenants {
     ///
     /// Jobs may fill the quota twice over, so that running work is not thrown away. No blob may exceed the quota by
     /// itself, so a project that is within its quota has room for any other blob of a job.
-    pub fn blob_room(&self, id: ProjectId, job: Option<JobId>) -> UploadLimit {
+    pub fn blob_quota_left(&self, id: ProjectId, job: Option<JobId>) -> UploadLimit {
         let Some(project) = self.project(id) else { return UploadLimit::default() };
         let used = self.blobs.usage(id);
         let factor = if job.is_some() { 2 } else { 1 };

@@ -3,8 +3,8 @@
 //! A job can have millions of these. No rule needs to tell them apart, because they all live as long as their job and
 //! the jobs that reuse it. Each one is therefore only a [`TaskBlob`](crate::TaskBlob) in the projection on disk.
 //!
-//! A *source* is a job whose tasks have uploaded blobs. Its *holders* are the source itself and the jobs that reuse it,
-//! and its blobs are freed when the last holder is deleted.
+//! A *source* is a job whose tasks have uploaded blobs. Its *referrers* are the source itself and the jobs that reuse
+//! it, and its blobs are freed when the last referrer is deleted.
 
 use super::BlobUsage;
 use crate::collections::{CowMap, CowSet};
@@ -21,18 +21,19 @@ pub(crate) struct Upload {
     pub recorded: EventIndex,
 }
 
-/// A *source* is a job whose tasks have uploaded blobs. Its *holders* are itself and the jobs that reuse it.
+/// A *source* is a job whose tasks have uploaded blobs. Its *referrers* are itself and the jobs that reuse it.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct TaskBlobs {
     /// Each source's project, total and owner.
     totals: CowMap<JobId, (ProjectId, BlobUsage, Option<UserId>)>,
-    /// Each holder with its sources.
+    /// Each referrer with its sources.
     sources: CowSet<(JobId, JobId)>,
-    /// Each source with its holders.
-    holders: CowSet<(JobId, JobId)>,
+    /// Each source with its referrers.
+    #[serde(rename = "holders")]
+    referrers: CowSet<(JobId, JobId)>,
 }
 
-impl_root!(TaskBlobs { totals, sources, holders });
+impl_root!(TaskBlobs { totals, sources, referrers });
 
 impl TaskBlobs {
     /// Returns whether no job has blobs from its tasks.
@@ -46,13 +47,13 @@ impl TaskBlobs {
     }
 
     /// Returns whether `job` keeps the blobs that the tasks of `source` uploaded.
-    pub fn is_held_by(&self, source: JobId, job: JobId) -> bool {
-        self.holders.contains(&(source, job))
+    pub fn is_referenced_by(&self, source: JobId, job: JobId) -> bool {
+        self.referrers.contains(&(source, job))
     }
 
     /// Returns the jobs that keep the blobs that the tasks of `source` uploaded.
-    pub fn holders(&self, source: JobId) -> impl Iterator<Item = JobId> {
-        self.holders.of(source).copied()
+    pub fn referrers(&self, source: JobId) -> impl Iterator<Item = JobId> {
+        self.referrers.of(source).copied()
     }
 
     /// Returns a project's sources with the size of their blobs.
@@ -77,14 +78,14 @@ impl TaskBlobs {
         *owner
     }
 
-    /// Releases a job's hold on the blobs that tasks have written, its own or those of jobs that it reuses. For each
-    /// such source job whose blobs nothing holds any more, returns the owner and the freed usage.
+    /// Releases a job's reference to the blobs that tasks have written, its own or those of jobs that it reuses. For
+    /// each such source job whose blobs nothing references any more, returns the owner and the freed usage.
     pub(super) fn release(&mut self, job: JobId) -> Vec<(Option<UserId>, BlobUsage)> {
         let mut freed = Vec::new();
         for source in self.sources_of(job) {
             self.sources.remove(&(job, source));
-            self.holders.remove(&(source, job));
-            if self.holders(source).next().is_none() {
+            self.referrers.remove(&(source, job));
+            if self.referrers(source).next().is_none() {
                 freed.extend(self.totals.remove(&source).map(|(_, usage, owner)| (owner, usage)));
             }
         }
@@ -97,6 +98,6 @@ impl TaskBlobs {
 
     pub(super) fn hold(&mut self, source: JobId, job: JobId) {
         self.sources.insert((job, source));
-        self.holders.insert((source, job));
+        self.referrers.insert((source, job));
     }
 }

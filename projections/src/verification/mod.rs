@@ -307,7 +307,7 @@ impl Verification {
 
     pub(crate) fn remove_job(&mut self, id: JobId) {
         self.jobs.remove(&id);
-        self.trust.forget_probes(id);
+        self.trust.forget_reruns(id);
         self.spot_checks.remove_job(id);
         self.recalls.remove_job(id);
     }

@@ -2,7 +2,7 @@
 //!
 //! The agent that recomputes a result is its *verifier*, and that agent's result is an *answer*. An *anchor* is an
 //! agent that the operator trusts. A check is *open* until it is closed, and *waiting* while no agent is working on it.
-//! `self.notes` holds what the current batch's decisions still have to handle.
+//! `self.pending_work` holds what the current batch's decisions still have to handle.
 
 use crate::cluster::Now;
 use crate::collections::{CowMap, CowSet};
@@ -128,14 +128,14 @@ pub struct SpotChecks {
     /// checked. Each also has an entry in an accumulator, so the project's quota bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
     #[serde(skip)]
-    notes: Notes,
+    pending_work: PendingWork,
 }
 
-impl_root!(SpotChecks { samplers, open, open_counts, waiting, sole_confirmations, unconfirmed } except notes);
+impl_root!(SpotChecks { samplers, open, open_counts, waiting, sole_confirmations, unconfirmed } except pending_work);
 
 /// What the current batch has to decide about spot checks.
 #[derive(Clone, Debug, Default)]
-struct Notes {
+struct PendingWork {
     chosen: VecDeque<Candidate>,
     answered: Vec<(JobId, ShardIndex)>,
 }
@@ -153,7 +153,8 @@ impl SpotChecks {
 
     /// Returns the shards of a job whose checks are open, or are about to be opened.
     pub(crate) fn under_way(&self, job: JobId) -> impl Iterator<Item = ShardIndex> {
-        let chosen = self.notes.chosen.iter().map(|chosen| chosen.result.lease).filter(move |lease| lease.job == job);
+        let chosen =
+            self.pending_work.chosen.iter().map(|chosen| chosen.result.lease).filter(move |lease| lease.job == job);
         self.of_job(job).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard))
     }
 
@@ -198,31 +199,31 @@ impl SpotChecks {
         self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|(at, ..)| *at)
     }
 
-    pub(crate) fn clear_notes(&mut self) {
-        self.notes = Notes::default();
+    pub(crate) fn clear_pending_work(&mut self) {
+        self.pending_work = PendingWork::default();
     }
 
     pub(crate) fn assert_settled(&self) {
-        assert!(self.notes.chosen.is_empty(), "a chosen result must get its spot check in the same batch");
+        assert!(self.pending_work.chosen.is_empty(), "a chosen result must get its spot check in the same batch");
     }
 
     /// Notes that a result has to get a spot check in this batch.
     pub(crate) fn choose(&mut self, candidate: Candidate) {
-        self.notes.chosen.push_back(candidate);
+        self.pending_work.chosen.push_back(candidate);
     }
 
     /// Returns the chosen results whose checks have yet to be opened, in order.
     pub(crate) fn chosen(&self) -> &VecDeque<Candidate> {
-        &self.notes.chosen
+        &self.pending_work.chosen
     }
 
     pub(crate) fn pop_chosen(&mut self) -> Candidate {
-        self.notes.chosen.pop_front().expect("only chosen results are checked")
+        self.pending_work.chosen.pop_front().expect("only chosen results are checked")
     }
 
     /// Returns the checks whose answers have changed in this batch, in order and with repeats.
     pub(crate) fn answered(&self) -> &[(JobId, ShardIndex)] {
-        &self.notes.answered
+        &self.pending_work.answered
     }
 
     /// Offers a result to its sampler with a weight of `percent`. The sampler may then choose it or an earlier one.
@@ -236,13 +237,13 @@ impl SpotChecks {
         }
         if sampler.percent >= 100 {
             sampler.percent -= 100;
-            self.notes.chosen.extend(sampler.reservoir.take().map(Candidate::from));
+            self.pending_work.chosen.extend(sampler.reservoir.take().map(Candidate::from));
         }
     }
 
     /// Chooses a result that has been offered to its sampler, and makes sure that it is chosen only once.
     pub(crate) fn choose_once(&mut self, result: &SignedResult) {
-        if self.notes.chosen.iter().any(|chosen| chosen.result.lease == result.lease) {
+        if self.pending_work.chosen.iter().any(|chosen| chosen.result.lease == result.lease) {
             return;
         }
         self.choose(Candidate::from(*result));
@@ -315,7 +316,7 @@ impl SpotChecks {
             self.reopen(answer.lease, DurationMs(0), now).is_some_and(|check| check.asked.contains(&answer.agent));
         if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
-            self.notes.answered.push((answer.lease.job, answer.lease.shard));
+            self.pending_work.answered.push((answer.lease.job, answer.lease.shard));
         }
         is_current
     }
@@ -386,7 +387,9 @@ impl SpotChecks {
     /// That includes their chosen and open checks, their places in samplers, and their confirmations. `is_forgotten`
     /// selects the shards.
     pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
-        self.notes.chosen.retain(|chosen| chosen.result.lease.job != job || !is_forgotten(chosen.result.lease.shard));
+        self.pending_work
+            .chosen
+            .retain(|chosen| chosen.result.lease.job != job || !is_forgotten(chosen.result.lease.shard));
         let open = self.of_job(job).map(|(shard, _)| shard);
         for shard in open.filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.close(job, shard);

@@ -4,7 +4,7 @@
 //! lease at a time, or none if it is also *suspended*. A provider gets a *strike* for each of its agents that is proven
 //! wrong, and can be suspended as a whole. An agent's *holdback* is its earnings that have not been released yet.
 
-mod notes;
+mod pending_work;
 
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -14,7 +14,7 @@ use core::ops::Index;
 use forge_event::{
     AgentId, AgentProvenWrong, EventIndex, JobId, ProviderId, ShardId, ShardIndex, Timestamp, TrustLevel, TrustReason,
 };
-use notes::Notes;
+use pending_work::PendingWork;
 use serde::{Deserialize, Serialize};
 
 /// An agent's track record.
@@ -63,7 +63,7 @@ impl Reputation {
         self.trust_level == TrustLevel::Quarantined
     }
 
-    /// Returns whether the agent is permanently barred from the cluster.
+    /// Returns whether the agent has been permanently removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.trust_level == TrustLevel::Removed
     }
@@ -104,12 +104,13 @@ pub struct Trust {
     ///
     /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
     /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
-    probes: CowMap<(JobId, ShardIndex), (AgentId, TrustReason)>,
+    #[serde(rename = "probes")]
+    reruns: CowMap<(JobId, ShardIndex), (AgentId, TrustReason)>,
     #[serde(skip)]
-    notes: Notes,
+    pending_work: PendingWork,
 }
 
-impl_root!(Trust { reputations, strikes, suspensions, verdicts, probes } except notes);
+impl_root!(Trust { reputations, strikes, suspensions, verdicts, reruns } except pending_work);
 
 impl Index<AgentId> for Trust {
     type Output = Reputation;
@@ -156,12 +157,12 @@ impl Trust {
         self.verdicts.iter()
     }
 
-    pub(crate) fn is_probe(&self, job: JobId, shard: ShardIndex) -> bool {
-        self.probes.contains(&(job, shard))
+    pub(crate) fn is_rerun(&self, job: JobId, shard: ShardIndex) -> bool {
+        self.reruns.contains(&(job, shard))
     }
 
-    pub(crate) fn has_probes(&self, job: JobId) -> bool {
-        self.probes.of(job).next().is_some()
+    pub(crate) fn has_reruns(&self, job: JobId) -> bool {
+        self.reruns.of(job).next().is_some()
     }
 
     /// Adds an agent. Anchors start out trusted, and all others on probation.
@@ -214,14 +215,14 @@ impl Trust {
         self.strikes.insert(provider, e.strike);
         self.record_verdict(e.agent, index);
         self.note_evidence(index);
-        self.notes.proof = Some((index, ShardId { job: e.job, shard: e.shard }));
+        self.pending_work.proof = Some((index, ShardId { job: e.job, shard: e.shard }));
     }
 
     /// Records that an event shows a result of an agent to be wrong. The agent forfeits its holdback, and the finished
     /// jobs with its unchecked results count as recalled from now on.
     pub(crate) fn record_verdict(&mut self, id: AgentId, index: EventIndex) {
         self.verdicts.insert(id, index);
-        self.notes.forfeits.push(id);
+        self.pending_work.forfeits.push(id);
     }
 
     pub(crate) fn suspend_provider(&mut self, provider: ProviderId, index: EventIndex) {
@@ -239,7 +240,7 @@ impl Trust {
         reputation.confirmed_count += 1;
         if is_independent {
             reputation.independent_count += 1;
-            self.notes.confirmed.insert(id);
+            self.pending_work.confirmed.insert(id);
         }
     }
 
@@ -248,20 +249,20 @@ impl Trust {
         reputation.doublings = reputation.doublings.saturating_add(1);
     }
 
-    /// Counts a failure. Every `probe_after` consecutive ones, the failed shard becomes a probe: if it then succeeds
+    /// Counts a failure. Every `rerun_after` consecutive ones, the failed shard becomes a rerun: if it then succeeds
     /// elsewhere, the agent is to blame.
-    pub(crate) fn record_failure(&mut self, id: AgentId, shard: (JobId, ShardIndex), probe_after: u32) {
+    pub(crate) fn record_failure(&mut self, id: AgentId, shard: (JobId, ShardIndex), rerun_after: u32) {
         let reputation = self.reputation_mut(id);
         reputation.failures_in_row = reputation.failures_in_row.saturating_add(1);
-        if reputation.failures_in_row.is_multiple_of(probe_after) {
-            self.probes.get_or_insert_with(shard, || (id, TrustReason::Failing));
+        if reputation.failures_in_row.is_multiple_of(rerun_after) {
+            self.reruns.get_or_insert_with(shard, || (id, TrustReason::Failing));
         }
     }
 
     /// Records that an agent's result for a shard was invalid. If the shard then succeeds elsewhere, that agent is to
     /// blame.
     pub(crate) fn record_invalid_result(&mut self, id: AgentId, shard: (JobId, ShardIndex)) {
-        self.probes.insert(shard, (id, TrustReason::InvalidResult));
+        self.reruns.insert(shard, (id, TrustReason::InvalidResult));
     }
 
     pub(crate) fn record_success(&mut self, id: AgentId) {
@@ -270,16 +271,16 @@ impl Trust {
         }
     }
 
-    /// Records that the event at `index` shows a shard to be computable. If the shard was a probe, the agent that
+    /// Records that the event at `index` shows a shard to be computable. If the shard was a rerun, the agent that
     /// failed it is to blame.
-    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex, index: EventIndex) {
-        if let Some((agent, reason)) = self.probes.remove(&(job, shard)) {
-            self.notes.failing.insert(agent, (index, reason));
+    pub(crate) fn resolve_rerun(&mut self, job: JobId, shard: ShardIndex, index: EventIndex) {
+        if let Some((agent, reason)) = self.reruns.remove(&(job, shard)) {
+            self.pending_work.failing.insert(agent, (index, reason));
         }
     }
 
-    pub(super) fn forget_probes(&mut self, job: JobId) {
-        self.probes.take_of(job);
+    pub(super) fn forget_reruns(&mut self, job: JobId) {
+        self.reruns.take_of(job);
     }
 
     fn reputation_mut(&mut self, id: AgentId) -> &mut Reputation {

@@ -21,7 +21,7 @@ pub struct EventMetadata {
     pub entries: Vec<Entry>,
 }
 
-/// The batch that is being applied. What its events leave for its decisions to do is in the subsystems' own notes.
+/// The batch that is being applied. What its events leave for its decisions to do is in the subsystems' pending work.
 ///
 /// Invariant: it is a function of the state at the start of the batch and of its events so far, except for
 /// `current_job`, which the sequencer also sets before it admits a fact. No rule reads that.

@@ -129,18 +129,18 @@ impl World {
         self.cluster.timeline().confirmed(self.at)
     }
 
-    /// Drops the subsystems' notes on the previous batch.
-    pub(crate) fn clear_notes(&mut self) {
-        self.agents.pools_mut().clear_notes();
-        self.jobs.clear_notes();
-        self.scheduler.clear_notes();
-        self.aggregation.chains_mut().clear_notes();
-        self.ledger.clear_notes();
-        self.verification.spot_checks_mut().clear_notes();
-        self.verification.trust_mut().clear_notes();
+    /// Drops the subsystems' pending work from the previous batch.
+    pub(crate) fn clear_pending_work(&mut self) {
+        self.agents.pools_mut().clear_pending_work();
+        self.jobs.clear_pending_work();
+        self.scheduler.clear_pending_work();
+        self.aggregation.chains_mut().clear_pending_work();
+        self.ledger.clear_pending_work();
+        self.verification.spot_checks_mut().clear_pending_work();
+        self.verification.trust_mut().clear_pending_work();
     }
 
-    /// Asserts that the batch's decisions have settled every note that cannot wait for the next batch.
+    /// Asserts that the batch's decisions have settled all pending work that cannot wait for the next batch.
     pub(crate) fn assert_settled(&self) {
         self.scheduler.assert_settled();
         self.aggregation.chains().assert_settled();

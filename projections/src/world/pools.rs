@@ -18,15 +18,15 @@ use forge_event::{Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex,
 impl World {
     /// Returns the machines that a pool may start for a demand, most likely first.
     pub(crate) fn samples_for<'p>(&self, pool: &'p Pool, demand: &Demand) -> Vec<Cow<'p, Sample>> {
-        let is_barred =
+        let is_unsuitable =
             pool.state() == PoolState::Stopped || self.verification.trust().suspension(pool.provider).is_some();
-        if is_barred || would_waste_gpus(pool, demand) {
+        if is_unsuitable || would_waste_gpus(pool, demand) {
             return Vec::new();
         }
-        let workers = self.scheduler.workers();
+        let fleet = self.scheduler.fleet();
         let mut samples = Vec::from_iter(pool.samples.iter().map(Cow::Borrowed));
         samples.push(Cow::Owned(best_allowed(pool, demand, self.elapsed())));
-        samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
+        samples.retain(|sample| fleet.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
     }
 
@@ -63,7 +63,7 @@ impl World {
 
     /// Names the first condition of a demand that one of a pool's machines fails.
     pub(crate) fn failed_condition(&self, pool: &Pool, sample: &Sample, demand: &Demand) -> Option<String> {
-        self.scheduler.workers().would_fail(pool.provider, &sample.capabilities, sample.cpus, demand)
+        self.scheduler.fleet().would_fail(pool.provider, &sample.capabilities, sample.cpus, demand)
     }
 
     /// Returns whether a pool's owner and a project have both agreed that its machines run the project's tasks.

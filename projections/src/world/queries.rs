@@ -114,7 +114,7 @@ impl World {
     /// Returns whether a provider's `given` consent lists a project, and that project allows the provider.
     pub(super) fn have_agreed(&self, provider: ProviderId, given: &CommandConsent, project: ProjectId) -> bool {
         self.tenants.project(project).is_some_and(|record| given.allows(project, &record.name))
-            && self.scheduler.workers().allowed_providers(project).any(|allowed| allowed == provider)
+            && self.scheduler.fleet().allowed_providers(project).any(|allowed| allowed == provider)
     }
 
     /// Returns the CPU time of a job's running tasks so far, which the ledger records only once they end.
@@ -143,8 +143,8 @@ impl World {
         if batch_size > 1
             && let Some((agent, _)) = self.scheduler.leases().of_job(id).next()
         {
-            let worker = &self.scheduler.workers()[agent];
-            let wave_count = worker.leases.div_ceil(worker.capacity.cpus.max(1));
+            let record = &self.scheduler.fleet()[agent];
+            let wave_count = record.leases.div_ceil(record.capacity.cpus.max(1));
             turnaround_ms = turnaround_ms.max(job.task_times().typical().0 * u64::from(wave_count));
         }
         (count, turnaround_ms)
@@ -156,7 +156,7 @@ impl World {
             None if self.agents[id].incompatibility.is_some() => AgentState::Incompatible,
             None => AgentState::Offline,
             Some(session) if session.draining => AgentState::Draining,
-            Some(_) if self.scheduler.workers()[id].leases > 0 => AgentState::Busy,
+            Some(_) if self.scheduler.fleet()[id].leases > 0 => AgentState::Busy,
             Some(_) => AgentState::Ready,
         }
     }
@@ -185,7 +185,7 @@ impl World {
 
     /// Returns the connected agents that meet a demand.
     pub fn agents_for(&self, demand: &Demand) -> impl Iterator<Item = AgentId> {
-        self.agents.connected().filter(|id| self.scheduler.workers().meets(*id, demand))
+        self.agents.connected().filter(|id| self.scheduler.fleet().meets(*id, demand))
     }
 
     /// Returns the total CPUs of [`World::agents_for`].

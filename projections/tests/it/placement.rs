@@ -258,7 +258,7 @@ fn unused_requirements_and_agent_classes_are_garbage_collected() {
         fixture.hub.batch(vec![cancelled, joined]).unwrap();
     }
     let scheduler = &fixture.hub.leader.world.scheduler;
-    assert!(scheduler.shape_count() <= 2 && scheduler.workers().classes().count() <= 2, "{scheduler:?}");
+    assert!(scheduler.requirement_class_count() <= 2 && scheduler.fleet().classes().count() <= 2, "{scheduler:?}");
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn agent_that_returns_unchanged_keeps_leases_that_exceed_its_memory() {
     cluster.hub.advance(20_000, |_| ());
     let grants = cluster.hub.leader.world.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
     cluster.commit(LeasesRenewed { agent, epoch: cluster.hub.epoch(agent), grants });
-    assert!(cluster.hub.leader.world.scheduler.workers()[agent].reserved.memory_bytes > 2 * GIB);
+    assert!(cluster.hub.leader.world.scheduler.fleet()[agent].reserved.memory_bytes > 2 * GIB);
 
     let leases = cluster.hub.leases(agent);
     cluster.connect(agent, 2, 2);

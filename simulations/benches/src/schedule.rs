@@ -94,8 +94,8 @@ pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
         "accepted": tally.accepted,
         "failed": tally.failed,
         "expired": tally.expired,
-        "classes": fleet.hub.world.scheduler.workers().classes().count(),
-        "shapes": fleet.hub.world.scheduler.shape_count(),
+        "classes": fleet.hub.world.scheduler.fleet().classes().count(),
+        "shapes": fleet.hub.world.scheduler.requirement_class_count(),
         "batch_bytes": tally.bytes,
     })))
 }

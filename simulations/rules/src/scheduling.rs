@@ -30,7 +30,7 @@ pub enum Speed {
 }
 
 #[derive(Debug)]
-struct Worker {
+struct SimulatedAgent {
     speed: Speed,
     epoch: Epoch,
     /// Shards queued on the agent.
@@ -64,7 +64,7 @@ pub struct Cluster {
     hub: MemoryHub,
     now: Timestamp,
     provider: ProviderId,
-    workers: BTreeMap<AgentId, Worker>,
+    workers: BTreeMap<AgentId, SimulatedAgent>,
     /// When each agent finishes its current shard.
     due: BTreeSet<(Timestamp, AgentId)>,
     /// Agents with unsigned results.
@@ -100,7 +100,7 @@ impl Cluster {
     /// Adds agents as anchors, because agents on probation would get few shards at first.
     pub fn add_agents(&mut self, count: usize, speed: Speed) -> Vec<AgentId> {
         let ids: Vec<AgentId> = (0..count).map(|_| self.hub.agent(self.provider, true, 1)).collect();
-        let worker = || Worker { speed, epoch: 1, tasks: VecDeque::new(), running: None };
+        let worker = || SimulatedAgent { speed, epoch: 1, tasks: VecDeque::new(), running: None };
         self.workers.extend(ids.iter().map(|id| (*id, worker())));
         ids
     }

@@ -25,7 +25,7 @@ impl Client {
     /// Deletes a matrix, which any client may have uploaded or may be about to use.
     pub(super) async fn delete_upload(&mut self, number: u64) {
         let digest = Matrix(self.rng.below(matrices::COUNT)).digest();
-        let is_in_use = self.oracle.read(|world| world.tenants.blobs().holders(PROJECT, &digest).next().is_some());
+        let is_in_use = self.oracle.read(|world| world.tenants.blobs().referrers(PROJECT, &digest).next().is_some());
         let name = format!("c{} delete blob {number}", self.number);
         let response = self.send(&name, &BlobDeleted { project: PROJECT, digest }.into()).await;
         if is_in_use && matches!(response, Response::Rejected) {

@@ -41,7 +41,7 @@ impl Invariant for BuildsHoldNoCpu {
                 }
             }
             ensure(build_counts.values().all(|count| *count == 1), || format!("{agent} has builds {build_counts:?}"))?;
-            let reserved = scheduler.workers()[agent].reserved;
+            let reserved = scheduler.fleet()[agent].reserved;
             ensure(reserved == expected, || format!("{agent} has reserved {reserved:?} instead of {expected:?}"))?;
         }
         // Skip the check of assignments if an agent has joined in this batch. A reconnecting agent is assigned the

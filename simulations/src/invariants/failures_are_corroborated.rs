@@ -1,4 +1,4 @@
-//! No task fails on the word of one machine while another could run it, until the job has sought a second opinion on one
+//! No task fails on the word of one machine while another could run it, until the job has rerun one
 //! of that machine's failures.
 //!
 //! Who has failed is computed from the results in the log, not from the scheduler's records.
@@ -39,7 +39,7 @@ impl Invariant for FailuresAreCorroborated {
             let Some(tasks) = self.outcomes.jobs.get(&id) else { continue };
             let job = &before.jobs[id];
             let history = before.scheduler.history(id, task);
-            if job.shard_count == 1 || history.setbacks.is_suspect() || tasks.tested_agents.contains(&agent) {
+            if job.shard_count == 1 || history.failed_attempts.is_suspect() || tasks.tested_agents.contains(&agent) {
                 continue;
             }
             let Some(work) = before.scheduler.work(id) else { continue };
@@ -48,7 +48,7 @@ impl Invariant for FailuresAreCorroborated {
                 world.agents.connected().any(|connected| connected == other)
                     && history.reports.of(other).is_none()
                     && world.agents[other].accepts_work()
-                    && world.scheduler.workers().meets(other, &demand)
+                    && world.scheduler.fleet().meets(other, &demand)
                     && world.verification.trust()[other].lease_limit() > 0
             };
             for other in before.agents.connected().filter(|other| *other != agent && !unsteady.contains(other)) {

@@ -1,5 +1,5 @@
-//! Each lease has as many GPUs as its job asks for, and the shares on one GPU never add up to more than the whole, neither
-//! at the hub nor on the agent. Shares are taken from the jobs' submissions, not from anyone's accounts.
+//! Each lease has as many GPUs as its job asks for, and the shares on one GPU never add up to more than the whole,
+//! neither at the hub nor on the agent. Shares are taken from the jobs' submissions, not from anyone's accounts.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::gpu::WHOLE_PERMILLE;
@@ -37,7 +37,7 @@ impl Invariant for GpusNotOvercommitted {
                 for (agent, grant) in world.scheduler.leases().iter() {
                     let count = self.needed_permille[&grant.job].div_ceil(WHOLE_PERMILLE) as usize;
                     let numbers = Vec::from_iter(grant.gpus.numbers());
-                    let exist = grant.gpus.is_within(world.scheduler.workers()[agent].capacity);
+                    let exist = grant.gpus.is_within(world.scheduler.fleet()[agent].capacity);
                     ensure(numbers.len() == count && exist, || {
                         format!("{} needs {count} of the GPUs of {agent}, but has {numbers:?}", grant.job)
                     })?;

@@ -14,7 +14,6 @@ mod bugs_are_contained;
 mod builds_hold_no_cpu;
 mod chain_intact;
 mod charges_within_quote;
-mod claims_are_tracked;
 mod cpu_time_is_kept;
 mod credits_paid_once;
 pub mod decisive_results_are_confirmed;
@@ -44,6 +43,7 @@ mod one_outcome_per_task;
 pub mod only_changed_tasks_run;
 mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
+mod outcomes_are_tracked;
 mod outvoted_machines_are_checked;
 mod pauses_follow_outages;
 mod pay_within_cpu_time;
@@ -183,7 +183,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
         Box::new(verified_rows_are_right::VerifiedRowsAreRight::default()),
         Box::new(outvoted_machines_are_checked::OutvotedMachinesAreChecked::default()),
-        Box::new(claims_are_tracked::ClaimsAreTracked),
+        Box::new(outcomes_are_tracked::OutcomesAreTracked),
         Box::new(task_checks_stay_in_project::TaskChecksStayInProject::default()),
         Box::new(retries_resume::RetriesResume::default()),
         Box::new(salvages_are_kept::SalvagesAreKept::default()),

@@ -1,4 +1,5 @@
-//! An outvoted machine gets no task of an unverified job, and none of its successes in a verified one stands unconfirmed.
+//! An outvoted machine gets no task of an unverified job, and none of its successes in a verified one stands
+//! unconfirmed.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, Event, JobId};
@@ -21,7 +22,7 @@ impl Invariant for OutvotedMachinesAreChecked {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let agents = world.agents.iter().map(|(agent, _)| agent);
-        let outvoted = agents.filter(|agent| world.scheduler.workers().outvoted_in(PROJECT, *agent).is_some());
+        let outvoted = agents.filter(|agent| world.scheduler.fleet().outvoted_in(PROJECT, *agent).is_some());
         let before = std::mem::replace(&mut self.outvoted, outvoted.collect());
         let throughout = &before & &self.outvoted;
         for (index, event) in batch.batch.events() {

@@ -30,7 +30,7 @@ impl Invariant for PayWithinCpuTime {
         let at = batch.batch.clocks();
         let owner = |agent: AgentId| {
             let table = world.ledger.prices().expect("the first batch sets prices");
-            (world.agents[agent].provider, table.billed_cpus(world.scheduler.workers()[agent].capacity))
+            (world.agents[agent].provider, table.billed_cpus(world.scheduler.fleet()[agent].capacity))
         };
         let mut add = |(provider, cpus): (ProviderId, u32), ms: i128| {
             *self.unpaid_cpu_ms.entry(provider).or_default() += i128::from(cpus) * ms

@@ -15,7 +15,8 @@ use forge_projections::World;
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
 /// highest retired id, a dependency in a submission or a failure, the last job and the range of jobs
-/// that an agent has worked on, and the evidence for its trust level, for a review of its earnings and for its outvoting.
+/// that an agent has worked on, and the evidence for its trust level, for a review of its earnings and for its
+/// outvoting.
 const FIXED_SIZE_FIELDS: [&str; 9] = [
     "last_job: Some(",
     "retired_max: Some(",
@@ -75,7 +76,7 @@ impl RetiredJobsLeaveNoTrace {
         let mut world = committed::decode(&mut snapshot.as_slice()).map_err(|error| error.to_string())?;
         let tenants = std::mem::take(&mut world.tenants);
         let exists = |id: JobId| self.0.jobs.get(&id).is_some_and(|job| job.deleted.is_none());
-        let has_blobs = |id: JobId| exists(id) || tenants.blobs().of_tasks().holders(id).any(exists);
+        let has_blobs = |id: JobId| exists(id) || tenants.blobs().of_tasks().referrers(id).any(exists);
         let chains = format!("{:?}", world.aggregation.chains());
         let mut rest = format!("{world:?}").replace(&chains, "");
         for (agent, _) in world.agents.iter() {

@@ -1,4 +1,5 @@
-//! Runnable work that fits an idle, eligible agent starts within a bounded time, unless that agent is held for other work.
+//! Runnable work that fits an idle, eligible agent starts within a bounded time, unless that agent is held for other
+//! work.
 //!
 //! The check scans all jobs and agents. It uses neither the queue nor any index of the scheduler.
 
@@ -37,12 +38,12 @@ impl Invariant for RunnableWorkStarts {
         let runnable = runnable(world);
         for (agent, _) in world.agents.iter().filter(|(id, _)| takes_work(world, *id)) {
             let suitable = runnable.iter().filter(|(job, _, demand)| {
-                world.scheduler.workers().meets(agent, demand) && !world.scheduler.is_building(agent, *job)
+                world.scheduler.fleet().meets(agent, demand) && !world.scheduler.is_building(agent, *job)
             });
             // The scheduler may leave an agent's CPUs idle to make room for a larger shard or a waiting spot check. The
             // agent is exempt from the check while there is such work.
             let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
-                || world.scheduler.workers()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
+                || world.scheduler.fleet()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
             for &(job, shard, _) in suitable.filter(|(job, shard, demand)| {
                 !may_be_held && objections(world, (*job, *shard), demand)(agent).is_none()
             }) {
@@ -64,7 +65,7 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     let starting_count = super::starts_are_paced::starting_count(world, |_| true);
     for (id, work) in world.scheduler.all_work() {
         let job = &world.jobs[id];
-        if job.is_held_back() || job.is_starved() || job.concurrency_room() == Some(0) {
+        if job.is_paused_or_over_quota() || job.is_starved() || job.concurrency_left() == Some(0) {
             continue;
         }
         let is_small = job.running_count() < world.scheduler.search_limit(SMALL_JOB_TASKS) as u64;
@@ -83,7 +84,7 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
 
 /// Returns whether an agent is connected, and has fewer leases than its CPUs, its trust level and any shortage allow.
 fn takes_work(world: &World, agent: AgentId) -> bool {
-    let worker = &world.scheduler.workers()[agent];
+    let worker = &world.scheduler.fleet()[agent];
     let lease_limit = world.verification.trust()[agent].lease_limit().min(worker.leases_max());
     let active: u64 = world.scheduler.leases().of(agent).iter().map(|grant| grant.active_count()).sum();
     world.agents[agent].accepts_work() && active < u64::from(worker.capacity.cpus) && worker.leases < lease_limit
@@ -102,7 +103,7 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
     needed.memory_bytes += reports.filter_map(|seen| seen.build_memory_bytes).sum::<u64>();
     let mut gpu_load = GpuLoad::default();
     grants.iter().filter(|grant| grant.active_count() > 0).for_each(|grant| gpu_load.add(grant.gpus, grant.reserved));
-    let capacity = world.scheduler.workers()[agent].capacity;
+    let capacity = world.scheduler.fleet()[agent].capacity;
     capacity.covers(needed)
         && gpu_load.largest_fit_permille(capacity) >= demand.resources().gpu_permille
         && (grants.is_empty() || demand.sharing != Sharing::Exclusive)

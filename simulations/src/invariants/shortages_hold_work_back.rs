@@ -29,7 +29,7 @@ impl Invariant for ShortagesHoldWorkBack {
                     })?;
                 }
                 Event::ShardAssigned(e) if !returned.contains(&e.agent) => {
-                    let worker = &world.scheduler.workers()[e.agent];
+                    let worker = &world.scheduler.fleet()[e.agent];
                     ensure(worker.leases <= worker.leases_max(), || {
                         format!("{} has {} leases despite {:?}", e.agent, worker.leases, worker.shortage)
                     })?;

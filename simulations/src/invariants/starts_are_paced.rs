@@ -32,7 +32,7 @@ impl Invariant for StartsArePaced {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         for (index, event) in batch.batch.events() {
             if let Event::MoveRequested(e) = event {
-                let has_room = world.jobs.get(e.job).is_none_or(|job| world.scheduler.start_room(job) > 0);
+                let has_room = world.jobs.get(e.job).is_none_or(|job| world.scheduler.starts_left(job) > 0);
                 ensure(has_room, || format!("{} is to move, although its job's starts are paced", e.lease()))?;
             }
             let Event::ShardAssigned(e) = event else { continue };

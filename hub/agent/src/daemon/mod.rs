@@ -1,11 +1,12 @@
-//! An agent from enrolment to shutdown: its configuration, its requests to the hub, and the loop that runs its sessions.
+//! An agent from enrolment to shutdown: its configuration, its requests to the hub, and the loop that runs its
+//! sessions.
 
 pub mod agent;
 pub mod capabilities;
-pub mod claim;
 pub mod config;
 mod connect_deadline;
 pub mod dial;
+pub mod dir_lock;
 pub mod enrol;
 pub mod fleet;
 pub mod lifecycle;

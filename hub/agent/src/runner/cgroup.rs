@@ -1,6 +1,7 @@
 //! A cgroup for each runner, where the agent may create them. It limits memory, CPU time and the number of processes.
 //!
-//! The kernel then counts all resident memory, and at once. The supervisor samples all the same, for the peak and for swap.
+//! The kernel then counts all resident memory, and at once. The supervisor samples all the same, for the peak and for
+//! swap.
 //!
 //! Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/`, and systemd's
 //! `CGROUP_DELEGATION.md`.
@@ -31,7 +32,7 @@ const STALE_AFTER: Duration = Duration::from_secs(60);
 const SYSTEMCTL_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The cgroup in which this process can create others.
-static PARENT: LazyLock<io::Result<Cgroup>> = LazyLock::new(claim);
+static PARENT: LazyLock<io::Result<Cgroup>> = LazyLock::new(take_over);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 enum Controller {
@@ -109,12 +110,12 @@ pub fn findings() -> Vec<Finding> {
 }
 
 /// Returns the cgroup beneath which this process can create those of its runners.
-fn claim() -> io::Result<Cgroup> {
+fn take_over() -> io::Result<Cgroup> {
     let groups = fs::read_to_string("/proc/self/cgroup").context("find this process's cgroup")?;
 
     // The v2 hierarchy is listed with an empty controller name. Use it unless the memory controller is in v1.
     let mut parent = match own_group(&groups, "") {
-        Some(own) if own_group(&groups, "memory").is_none() => claim_v2(own)?,
+        Some(own) if own_group(&groups, "memory").is_none() => take_over_v2(own)?,
         _ => {
             let folder = |name| Some(Path::new(ROOT).join(name).join(own_group(&groups, name)?));
             let folders =
@@ -145,7 +146,7 @@ fn own_group<'g>(groups: &'g str, controller: &str) -> Option<&'g str> {
 }
 
 /// Prepares this process's own v2 cgroup to have children, and enables as many controllers for them as it can.
-fn claim_v2(own: &str) -> io::Result<Cgroup> {
+fn take_over_v2(own: &str) -> io::Result<Cgroup> {
     let path = Path::new(ROOT).join(own);
     let members = fs::read_to_string(path.join("cgroup.procs")).context("read this process's cgroup")?;
     if members.trim() != std::process::id().to_string() {
@@ -162,8 +163,8 @@ fn claim_v2(own: &str) -> io::Result<Cgroup> {
     Ok(Cgroup { folders, is_v2: true })
 }
 
-/// Checks that systemd does not manage the inside of a cgroup. Permissions cannot tell: a user can write to those of all
-/// their units, but unless one is delegated, systemd stops all of it when the kernel kills a task for its memory.
+/// Checks that systemd does not manage the inside of a cgroup. Permissions cannot tell: a user can write to those of
+/// all their units, but unless one is delegated, systemd stops all of it when the kernel kills a task for its memory.
 fn check_delegation(group: &str) -> io::Result<()> {
     let unit = group.rsplit('/').next().unwrap_or_default();
     if !unit.ends_with(".service") && !unit.ends_with(".scope") {

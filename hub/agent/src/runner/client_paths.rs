@@ -69,7 +69,7 @@ mod tests {
         let paths = "/users/a/b /tmp/a".split(' ').chain(refused.split(' '));
         let folders = paths.map(|path| ClientFolder { path: path.into(), input: ".".into() }).collect();
         let wanted = ClientPaths { home: Some("/users/a".into()), folders, ..ClientPaths::default() };
-        let volume = Mount::in_place("/data".into(), false);
+        let volume = Mount::read_only("/data".into());
         let selected = select(&wanted, &["/opt/conda".into()], &[volume], image.path().to_str(), false);
         assert_eq!(selected, ClientPaths { folders: wanted.folders[..2].to_vec(), ..wanted });
     }

@@ -21,7 +21,7 @@ pub struct InputSpace {
 
 /// The disk space reserved for one copy of an input. It is released on drop.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct Reservation {
     bytes: u64,
     copied_bytes: Arc<AtomicU64>,
 }
@@ -50,17 +50,19 @@ impl InputSpace {
     ///
     /// # Errors
     /// `agent_disk_full`, after which the hub runs the task later or elsewhere.
-    pub(super) fn claim<'f>(&self, inputs: impl IntoIterator<Item = &'f InputFile>) -> Result<Claim, Stop> {
-        // If the copy does not fit, dropping the claim subtracts its bytes again.
-        let claim = Claim { bytes: disk_bytes(inputs), copied_bytes: self.copied_bytes.clone() };
-        if self.copied_bytes.fetch_add(claim.bytes, Ordering::Relaxed).saturating_add(claim.bytes) > self.bytes_max {
+    pub(super) fn reserve<'f>(&self, inputs: impl IntoIterator<Item = &'f InputFile>) -> Result<Reservation, Stop> {
+        // If the copy does not fit, dropping the reservation subtracts its bytes again.
+        let reservation = Reservation { bytes: disk_bytes(inputs), copied_bytes: self.copied_bytes.clone() };
+        if self.copied_bytes.fetch_add(reservation.bytes, Ordering::Relaxed).saturating_add(reservation.bytes)
+            > self.bytes_max
+        {
             return Err(disk::full_fault("the inputs of other tasks take up its disk space").into());
         }
-        Ok(claim)
+        Ok(reservation)
     }
 }
 
-impl Drop for Claim {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.copied_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -112,9 +112,9 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Returns a mount that has the same path inside the sandbox as outside.
-    pub fn in_place(path: String, is_writable: bool) -> Mount {
-        Mount { source: path.clone(), target: path, is_writable }
+    /// Returns a read-only mount that has the same path inside the sandbox as outside.
+    pub fn read_only(path: String) -> Mount {
+        Mount { source: path.clone(), target: path, is_writable: false }
     }
 }
 

@@ -125,7 +125,7 @@ fn probed(folder: &Path) -> Option<&'static Probed> {
 
 /// Tries the isolation levels in `folder`, strongest first, until one works.
 fn probe(program: &Path, folder: &Path) -> Probed {
-    // The cgroup has to be claimed before the first child process starts.
+    // The cgroup has to be taken over before the first child process starts.
     cgroup::parent();
     let mut reasons: Vec<String> = Vec::new();
     let mut strongest = None;

@@ -56,7 +56,7 @@ pub fn find(
     // The owner's own credentials are found however large a folder is, and wherever their links lead.
     let in_home = Vec::from_iter(std::env::home_dir().iter().flat_map(|home| listed_in(home)));
     // Each path to search is paired with whether it is a volume.
-    let software = readable.iter().map(|path| (Mount::in_place(path.clone(), false), false));
+    let software = readable.iter().map(|path| (Mount::read_only(path.clone()), false));
     let mut private = BTreeSet::new();
     for (mount, is_volume) in software.chain(mounts.iter().map(|mount| (mount.clone(), true))) {
         let unsearchable =

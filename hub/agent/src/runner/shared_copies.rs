@@ -3,7 +3,7 @@
 //! The unit is an entry of the folder in which tasks run, or of one above it, so that jobs with different scripts can
 //! share a data set.
 
-use super::input_space::{Claim, InputSpace};
+use super::input_space::{InputSpace, Reservation};
 use super::scratch::{remove_tree, unwritable};
 use super::staging::Permission;
 use super::{SharedInputs, parents, staging};
@@ -42,7 +42,7 @@ struct SharedCopy {
     is_complete: AtomicBool,
     /// Held by the task that is writing the copy.
     writer: Mutex<()>,
-    _claim: Claim,
+    _reservation: Reservation,
     _folder: Arc<TempDir>,
 }
 
@@ -118,7 +118,7 @@ impl CopyIndex {
             unit: unit.into(),
             is_complete: AtomicBool::new(false),
             writer: Mutex::default(),
-            _claim: space.claim(files.iter().copied())?,
+            _reservation: space.reserve(files.iter().copied())?,
             _folder: folder,
         });
         self.by_key.insert(key, Arc::downgrade(&copy));

@@ -12,7 +12,7 @@ mod written;
 pub use written::Written;
 
 use super::container::SharedFolders;
-use super::input_space::{Claim, InputSpace};
+use super::input_space::{InputSpace, Reservation};
 use super::launch::Sandbox;
 use super::message::{CommandProfile, HOME, HomeCache, Mount, NOBODY, Order, Profile, Report, TMP, WORK};
 use super::process::{Observer, Runner};
@@ -119,9 +119,9 @@ pub struct Workspace {
     _scratch: Scratch,
     _shared_folders: Option<SharedFolders>,
     space: InputSpace,
-    /// The disk space reserved for copies of the shared inputs. `own_claims` covers the current task's inputs.
-    shared_claims: Vec<Claim>,
-    own_claims: Vec<Claim>,
+    /// The disk space reserved for copies of the shared inputs. `own_reservations` covers the current task's inputs.
+    shared_reservations: Vec<Reservation>,
+    own_reservations: Vec<Reservation>,
 }
 
 impl Workspace {
@@ -187,8 +187,8 @@ impl Workspace {
             _scratch: scratch,
             _shared_folders: shared_folders,
             space: space.clone(),
-            shared_claims: Vec::new(),
-            own_claims: Vec::new(),
+            shared_reservations: Vec::new(),
+            own_reservations: Vec::new(),
         };
         workspace.stage_shared(inputs, links, host)?;
         if access.maps_blobs {
@@ -259,7 +259,7 @@ impl Workspace {
         }
         if inputs.is_workdir {
             self.fill_workdir(inputs.files, host)?;
-            self.shared_claims.append(&mut self.own_claims);
+            self.shared_reservations.append(&mut self.own_reservations);
             return Ok(());
         }
         self.stage_read_only(inputs, host)
@@ -328,8 +328,8 @@ impl Workspace {
                 return Ok(());
             }
         }
-        let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
-        claims.push(self.space.claim([input])?);
+        let reservations = if is_shared { &mut self.shared_reservations } else { &mut self.own_reservations };
+        reservations.push(self.space.reserve([input])?);
         let is_writable = input.is_writable || self.workdir.is_some();
         let isolation = self.profile.isolation;
         let has_other_owner = is_root() && isolation != Isolation::Host;
@@ -441,7 +441,7 @@ impl Workspace {
     pub fn reset(mut self) -> Option<Workspace> {
         self.own_inputs.clear();
         self.own_input_bytes = 0;
-        self.own_claims.clear();
+        self.own_reservations.clear();
         self.writable_inputs.clear();
         for (name, snapshot) in &self.snapshots {
             snapshot.restore(self.base.as_fd(), name.as_ref()).ok()?;
@@ -463,8 +463,8 @@ fn staged_bytes(input: &InputFile) -> u64 {
     input.entry.bytes() + 2 * entries * ENTRY_BYTES
 }
 
-/// Returns whether tasks cannot change their shared inputs: those are mounted read-only, belong to another user, or have
-/// a read-only mode that a task may not `chmod`.
+/// Returns whether tasks cannot change their shared inputs: those are mounted read-only, belong to another user, or
+/// have a read-only mode that a task may not `chmod`.
 fn protects_inputs(isolation: Isolation) -> bool {
     isolation.has_namespaces() || (is_root() && isolation != Isolation::Host) || denies_chmod(isolation)
 }

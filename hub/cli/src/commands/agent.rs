@@ -211,7 +211,7 @@ fn run_agent(global: &Global, options: Options) -> CommandResult {
         tokio::select! { biased;
             ended = running => ended.map_err(|error| run_failure(error, &data)),
             failed = announce_each(identities, owner) => failed,
-            lock_error = data.keep_locked() => Err(agent::claim_failure(lock_error)),
+            lock_error = data.keep_locked() => Err(agent::lock_failure(lock_error)),
         }
     });
     // A DNS lookup that hangs must not hold up the exit.

@@ -8,7 +8,7 @@ use clap::Args;
 use forge_agent::Pythons;
 use forge_agent::executors::{Secrets, Volumes, split_project};
 use forge_agent::runner::{SandboxMode, SandboxPolicy};
-use forge_agent::{AgentConfig, ClaimError, DataDir, RunOptions, Stored, location};
+use forge_agent::{AgentConfig, DataDir, LockError, RunOptions, Stored, location};
 use forge_api::agent::AllowedCommands;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{AgentId, CommandConsent, UserId};
@@ -42,7 +42,8 @@ pub enum Lifetime {
 /// How an agent enrols and when it exits.
 #[derive(Args, Clone)]
 pub struct Lifecycle {
-    /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it; other users can see this flag in `ps`
+    /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it; other users can see this flag
+    /// in `ps`
     #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Read the enrolment token from a file
@@ -54,7 +55,8 @@ pub struct Lifecycle {
     /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m [default: the end of the Slurm job]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time_limit: Option<Duration>,
-    /// Abandon shards that are still running after draining for this long [default: the last tenth of --time-limit; after a signal, no limit]
+    /// Abandon shards that are still running after draining for this long [default: the last tenth of --time-limit;
+    /// after a signal, no limit]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     drain_timeout: Option<Duration>,
 }
@@ -149,7 +151,8 @@ fn read_token(
 /// The options that decide which projects may run their own programs on an agent, and how these are confined.
 #[derive(Args)]
 pub struct Commands {
-    /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow this agent's provider too
+    /// Run the programs that this project submits with `forge run` (ID or name; repeatable); the project has to allow
+    /// this agent's provider too
     #[arg(long, value_name = "PROJECT", value_parser = project)]
     pub allow_project: Vec<String>,
     /// Run your own jobs in place, in any folder and without a sandbox; this needs your API key, and a shared disk
@@ -161,23 +164,29 @@ pub struct Commands {
     /// Let commands use the network if their job asks for it
     #[arg(long, requires = "allow_project")]
     allow_network: bool,
-    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
+    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot),
+    /// `container` (one that exists only for this agent) or `off`
     #[arg(long, env = "FORGE_SANDBOX", value_name = "MODE", default_value_t)]
     sandbox: SandboxMode,
 
-    /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
+    /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on
+    /// the PATH]
     #[arg(long, value_name = "PATH", requires = "allow_project")]
     python: Vec<PathBuf>,
-    /// Give this environment variable, or the contents of a file, to a project's jobs that ask for it with `forge run --secret NAME`; the hub learns only the name (repeatable)
+    /// Give this environment variable, or the contents of a file, to a project's jobs that ask for it with `forge run
+    /// --secret NAME`; the hub learns only the name (repeatable)
     #[arg(long, value_name = "[PROJECT:]NAME[=@FILE]", requires = "allow_project")]
     secret: Vec<String>,
-    /// Offer this folder to a project's jobs that ask for it with `forge run --volume NAME`; it is read-only without :rw (repeatable)
+    /// Offer this folder to a project's jobs that ask for it with `forge run --volume NAME`; it is read-only without
+    /// :rw (repeatable)
     #[arg(long, value_name = "[PROJECT:]NAME=PATH[:rw]", requires = "allow_project")]
     volume: Vec<String>,
-    /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by colons
+    /// Let sandboxed programs read this file or directory too (repeatable); FORGE_SANDBOX_READ lists more, separated by
+    /// colons
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
-    /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime needs `--sandbox off`
+    /// Put these words, separated by spaces, before every command, e.g. 'conda run -n analysis'; a container runtime
+    /// needs `--sandbox off`
     #[arg(long, value_name = "WORDS", requires = "allow_project")]
     launcher: Option<String>,
 }
@@ -289,12 +298,12 @@ pub fn data_directory(chosen: Option<PathBuf>, lifetime: Lifetime, token: Option
             DataDir::open(&enrolled_directory(chosen)?)
         }
     };
-    claimed.map_err(claim_failure)
+    claimed.map_err(lock_failure)
 }
 
-pub fn claim_failure(error: ClaimError) -> Failure {
+pub fn lock_failure(error: LockError) -> Failure {
     match error {
-        ClaimError::Io { .. } => anyhow::Error::from(error).into(),
+        LockError::Io { .. } => anyhow::Error::from(error).into(),
         _ => Failure::new(CONFLICT, "data_directory_in_use", error.to_string()),
     }
 }

@@ -52,15 +52,15 @@ pub fn partial_path(file: &Path) -> Result<PathBuf> {
 fn open_partial(fallback_path: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
     let name_hash = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
     let resumable = file.with_file_name(format!(".forge-{:.16}.part", name_hash.hex()));
-    let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
-    let is_new = true;
-    let fresh = open(&fallback_path, is_new)?;
+    let mut options = File::options();
+    options.read(true).append(true);
+    let fresh = options.clone().create_new(true).open(&fallback_path)?;
 
     // Resume only from this user's own regular file, because another user can predict the name. Otherwise the file has
     // to be created. The file that was just created reveals this user's ID.
     let user = fresh.metadata()?.uid();
     let is_own = resumable.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
-    if let Ok(out) = open(&resumable, !is_own)
+    if let Ok(out) = options.create_new(!is_own).open(&resumable)
         && out.try_lock().is_ok()
     {
         std::fs::remove_file(fallback_path)?;

@@ -11,14 +11,14 @@ use forge_projections::World;
 use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentRecord};
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
-use forge_projections::scheduler::{TimingProfile, TimingProfileKey, Worker};
+use forge_projections::scheduler::{FleetAgent, TimingProfile, TimingProfileKey};
 use std::collections::BTreeMap;
 
 /// Describes an agent as its provider sees it.
 pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let capabilities = &agent.capabilities;
     let reputation = &world.verification.trust()[id];
-    let worker = &world.scheduler.workers()[id];
+    let scheduled = &world.scheduler.fleet()[id];
     let chain = &world.aggregation.chains()[id];
     let cpus = agent.session.map_or(0, |session| session.cpus);
     let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
@@ -43,7 +43,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         unlimited: world.tenants.projects().all(|(_, project)| project.is_unlimited),
         trust_level_change,
         confirmed: Some(reputation.confirmed_count),
-        lease_limit: Some(reputation.lease_limit().min(worker.window_max())),
+        lease_limit: Some(reputation.lease_limit().min(scheduled.window_max())),
         class: capabilities.cpu_class.clone(),
         gpu: capabilities.gpu.clone(),
         memory_bytes: capabilities.memory_bytes,
@@ -51,22 +51,22 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         software: capabilities.software.clone(),
         kinds: capabilities.kinds.clone(),
         commands: allowed_commands(capabilities.commands.clone()),
-        capacity: worker.capacity.into(),
-        reserved: worker.reserved.into(),
+        capacity: scheduled.capacity.into(),
+        reserved: scheduled.reserved.into(),
         node: agent.session.map(|s| s.node.to_string()),
         epoch: agent.epoch,
         cpus,
-        leases: worker.leases,
-        window: worker.window,
-        slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
-        slow: worker.is_slow(),
-        rtt_ms: f64::from(worker.link.latency_us) / 1000.0,
-        download_bytes_per_s: Some(worker.link.download_bytes_per_s).filter(|rate| *rate > 0),
-        tunnelled: worker.link.is_tunnelled,
-        load_permille: (busy_cpus(worker, cpus) * 1000).div_ceil(cpus.max(1)) as u16,
-        reliability_permille: worker.reliability_permille,
-        accepted: worker.accepted_count,
-        failed: worker.failed_count,
+        leases: scheduled.leases,
+        window: scheduled.window,
+        slowdown_percent: Some(scheduled.slowdown_percent).filter(|percent| *percent > 0),
+        slow: scheduled.is_slow(),
+        rtt_ms: f64::from(scheduled.link.latency_us) / 1000.0,
+        download_bytes_per_s: Some(scheduled.link.download_bytes_per_s).filter(|rate| *rate > 0),
+        tunnelled: scheduled.link.is_tunnelled,
+        load_permille: (busy_cpus(scheduled, cpus) * 1000).div_ceil(cpus.max(1)) as u16,
+        reliability_permille: scheduled.reliability_permille,
+        accepted: scheduled.accepted_count,
+        failed: scheduled.failed_count,
         set_aside_by: Vec::new(),
         outvoted_in: Vec::new(),
         reviews: Vec::new(),
@@ -85,8 +85,8 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
 ///
 /// A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
 /// and too coarsely to be shown.
-pub(super) fn busy_cpus(worker: &Worker, cpus: u32) -> u32 {
-    worker.reserved.cpus.max(worker.leases).min(cpus)
+pub(super) fn busy_cpus(scheduled: &FleetAgent, cpus: u32) -> u32 {
+    scheduled.reserved.cpus.max(scheduled.leases).min(cpus)
 }
 
 /// Describes an agent with its reviews and the jobs that have set it aside, which may belong to any project.
@@ -98,7 +98,7 @@ pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
         held: review.amount.to_string(),
         task: review.task.to_string(),
         run_ms: review.ran.0,
-        copy_run_ms: review.copy_ran.0,
+        copy_run_ms: review.verifier_ran.0,
     });
     Agent { set_aside_by, reviews: reviews.collect(), ..agent(id, &world.agents[id], world) }
 }
@@ -119,7 +119,7 @@ pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent
 
 /// Returns the visible projects that give an agent only verified work.
 pub fn outvoted_in(id: AgentId, world: &World, is_visible: impl Fn(ProjectId) -> bool) -> Vec<OutvotedIn> {
-    let visible = world.scheduler.workers().outvotes(id).filter(|(project, _)| is_visible(*project));
+    let visible = world.scheduler.fleet().outvotes(id).filter(|(project, _)| is_visible(*project));
     Vec::from_iter(visible.map(|(project, outvoted)| OutvotedIn {
         project: project.to_string(),
         project_name: world.tenants[project].name.clone(),
@@ -130,7 +130,7 @@ pub fn outvoted_in(id: AgentId, world: &World, is_visible: impl Fn(ProjectId) ->
 
 /// Returns whether an agent is connected and much slower than its class.
 pub fn is_slow(id: AgentId, world: &World) -> bool {
-    world.scheduler.workers()[id].is_slow()
+    world.scheduler.fleet()[id].is_slow()
 }
 
 /// Counts the visible agents by state, trust level, region and CPU class.
@@ -154,7 +154,7 @@ pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> Age
                 busy: 0,
             });
             group.connected += 1;
-            if world.scheduler.workers()[id].leases > 0 {
+            if world.scheduler.fleet()[id].leases > 0 {
                 group.busy += 1;
             }
         }

@@ -1,6 +1,7 @@
 //! Totals over the whole cluster, for the first page of an operator's dashboard.
 //!
-//! The cost is one pass over the agents, the providers and the jobs in memory. Nothing is read from the log or the disk.
+//! The cost is one pass over the agents, the providers and the jobs in memory. Nothing is read from the log or the
+//! disk.
 
 use super::agent::busy_cpus;
 use forge_api::cluster_summary::{
@@ -52,7 +53,7 @@ impl Fleet<'_> {
         let mut fleet = Fleet::default();
         for (id, agent) in world.agents.iter() {
             let Some(session) = agent.session else { continue };
-            let busy_cpus = busy_cpus(&world.scheduler.workers()[id], session.cpus);
+            let busy_cpus = busy_cpus(&world.scheduler.fleet()[id], session.cpus);
             let region = fleet.by_region.entry(&agent.capabilities.region).or_default();
             let provider = fleet.by_provider.entry(agent.provider).or_default();
             for size in [&mut fleet.total, region, provider] {
@@ -151,7 +152,7 @@ fn incidents(world: &World, now: Timestamp) -> Vec<(AgentId, Cause)> {
             TrustLevel::Removed | TrustLevel::Probation | TrustLevel::Trusted => {}
         }
     }
-    for (project, agent, outvoted) in world.scheduler.workers().all_outvotes() {
+    for (project, agent, outvoted) in world.scheduler.fleet().all_outvotes() {
         if world.agents.get(agent).is_some() && !trust.is_removed(agent) {
             incidents.push((agent, Cause::Outvoted(Reverse(outvoted.job), project)));
         }

@@ -13,7 +13,7 @@ use forge_projections::tenants::{Key as KeyRecord, Project as ProjectRecord};
 
 /// Describes a project. `used_bytes` comes from [`World::accumulator_bytes_by_project`].
 pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes: u64) -> Project {
-    let providers = || world.scheduler.workers().allowed_providers(id);
+    let providers = || world.scheduler.fleet().allowed_providers(id);
     Project {
         id: id.to_string(),
         name: project.name.clone(),
@@ -112,7 +112,7 @@ pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
 pub fn blob(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> {
     let blobs = world.tenants.blobs();
     let blob = blobs.visible(project, digest)?;
-    let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
+    let jobs: Vec<String> = blobs.referrers(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
     let expiry = if jobs.is_empty() { world.expiry_of_blob(project, blob) } else { None };
     Some(Blob {
         digest: digest.to_string(),
@@ -138,5 +138,5 @@ pub fn project_retention(id: ProjectId, world: &World) -> Option<ProjectRetentio
 
 /// Returns the IDs of the providers that a user allows to run their jobs in place.
 pub fn providers_of_user(world: &World, user: forge_event::UserId) -> Vec<String> {
-    world.scheduler.workers().trusted_providers(user).map(|provider| provider.to_string()).collect()
+    world.scheduler.fleet().trusted_providers(user).map(|provider| provider.to_string()).collect()
 }

@@ -43,7 +43,7 @@ impl Occupancy {
     /// Divides an agent's capacity among the project's users, other work, and what is left over.
     fn of(world: &World, project: ProjectId, agent: AgentId, is_available: bool) -> Occupancy {
         let mut occupancy = Occupancy::default();
-        let mut unoccupied = world.scheduler.workers()[agent].capacity;
+        let mut unoccupied = world.scheduler.fleet()[agent].capacity;
         // Count the leases that reserve resources first. Short shards reserve nothing, so they come last and are
         // counted only against the CPUs that are left.
         let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
@@ -125,7 +125,7 @@ impl UsageBuilder<'_> {
         let mut total = Occupancy::default();
         let mut total_capacity = Resources::NONE;
         for &id in agents {
-            let capacity = world.scheduler.workers()[id].capacity;
+            let capacity = world.scheduler.fleet()[id].capacity;
             let available = world.agent_state(id) != AgentState::Draining
                 && matches!(world.verification.trust()[id].trust_level, TrustLevel::Probation | TrustLevel::Trusted);
             let occupancy = Occupancy::of(world, self.project, id, available);

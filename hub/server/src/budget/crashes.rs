@@ -25,7 +25,7 @@ pub struct Crashes {
     dir: Option<PathBuf>,
     /// For each piece of work that was running at a crash, the number of crashes at which it was running.
     suspects: Mutex<BTreeMap<WorkId, u8>>,
-    suspect_turn: Semaphore,
+    suspect_slot: Semaphore,
 }
 
 /// A marker file that exists while a piece of work is running. Dropping this removes the file.
@@ -42,7 +42,7 @@ impl Drop for Marker {
 
 impl Default for Crashes {
     fn default() -> Crashes {
-        Crashes { dir: None, suspects: Mutex::default(), suspect_turn: Semaphore::new(1) }
+        Crashes { dir: None, suspects: Mutex::default(), suspect_slot: Semaphore::new(1) }
     }
 }
 
@@ -94,8 +94,8 @@ impl Crashes {
 
     /// If this work was running at an earlier crash, waits until no other such work is running. Running them one at a
     /// time shows which of them causes the next crash.
-    pub(super) async fn take_turn(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
-        if self.crash_count(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
+    pub(super) async fn take_slot(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
+        if self.crash_count(work) == 0 { None } else { self.suspect_slot.acquire().await.ok() }
     }
 
     /// Marks work as running. The file only has to outlive the process, so it is not synced, and work also runs if
@@ -136,9 +136,9 @@ mod tests {
         let node = restart();
         assert_eq!(node.suspects(), [culprit, bystander]);
         assert!(!node.is_crash_cause(culprit));
-        let turn = node.take_turn(culprit).now_or_never().flatten();
-        assert!(turn.is_some() && node.take_turn(bystander).now_or_never().is_none(), "one suspect runs at a time");
-        assert!(node.take_turn(finished).now_or_never().is_some(), "other work does not wait");
+        let slot = node.take_slot(culprit).now_or_never().flatten();
+        assert!(slot.is_some() && node.take_slot(bystander).now_or_never().is_none(), "one suspect runs at a time");
+        assert!(node.take_slot(finished).now_or_never().is_some(), "other work does not wait");
         std::mem::forget(node.mark(culprit));
 
         for _ in 0..CRASHES_MAX {

@@ -154,8 +154,8 @@ impl Budget {
 
     /// Waits for a user's and a project's turn to scan many events or jobs.
     pub async fn admit_scan(&self, project: Option<ProjectId>, user: Option<UserId>) -> (Permit, OwnedSemaphorePermit) {
-        let turn = self.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
-        (turn, self.scans.clone().acquire_owned().await.expect("the semaphore is never closed"))
+        let slot = self.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
+        (slot, self.scans.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Like [`Budget::run`], for work on which an accepted job depends. Retries while the hub's storage or log fails.
@@ -180,7 +180,7 @@ impl Budget {
         let mut pause = PAUSE_MIN;
         loop {
             let outcome = {
-                let _turn = self.crashes.take_turn(id).await;
+                let _slot = self.crashes.take_slot(id).await;
                 let _unmark_on_shutdown = self.crashes.unmark_on_drop(id);
                 let work = work.clone();
                 self.run(lane, move |meter| work(meter)).await

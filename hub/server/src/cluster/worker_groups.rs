@@ -29,7 +29,7 @@ fn agents_to_ask(world: &World, project: ProjectId, first_job: JobId) -> BTreeMa
     let mut by_node: BTreeMap<NodeId, Vec<AgentId>> = BTreeMap::new();
     for (id, agent) in world.agents.iter() {
         if let Some(session) = agent.session
-            && world.scheduler.workers().may_have_run_tasks(id, project, first_job)
+            && world.scheduler.fleet().may_have_run_tasks(id, project, first_job)
         {
             by_node.entry(session.node).or_default().push(id);
         }

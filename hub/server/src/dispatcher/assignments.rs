@@ -20,7 +20,8 @@ use std::time::Duration;
 
 /// Maximum number of jobs cached per session. An agent rarely works on more at once.
 const JOBS_MAX: usize = 8;
-/// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per byte.
+/// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per
+/// byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
 /// The first task of a job in a session is sent with a list of the job's blobs up to this size, if there are at most
 /// `LISTED_BLOBS_MAX`. The agent can then fetch them together, instead of learning of each by reading another.
@@ -48,8 +49,8 @@ pub struct JobCache {
 }
 
 impl JobCache {
-    /// Returns the digest of a lease's spec and its assignment, or `None` if the job is gone or this node has no adapter
-    /// for it.
+    /// Returns the digest of a lease's spec and its assignment, or `None` if the job is gone or this node has no
+    /// adapter for it.
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<(Digest, Assign)> {
         let hub = &dispatcher.hub;
         let is_first_of_job = !self.jobs.contains_key(&lease.job);
@@ -93,7 +94,8 @@ impl JobCache {
             resources = demand.resources();
             // A verified task must have as many threads as its copies, so only the hub reserves the other CPUs.
             let is_verified_task = job.has_tasks && job.submitted.asks_for_verification();
-            let is_suspect = hub.read(|world| world.scheduler.history(lease.job, lease.shard).setbacks.is_suspect());
+            let is_suspect =
+                hub.read(|world| world.scheduler.history(lease.job, lease.shard).failed_attempts.is_suspect());
             if is_suspect && !is_verified_task {
                 // The agent caps this at its own CPU count, so the shard gets all of its CPUs.
                 resources.cpus = u32::MAX;

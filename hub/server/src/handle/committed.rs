@@ -5,7 +5,7 @@ use crate::cbor;
 use crate::retired::{self, RetiredJobs};
 use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Credits, Event, EventIndex, Head, JobId};
-use forge_log::{CommittedBatch, FrozenState, Log, Machine, SnapshotReader};
+use forge_log::{CommittedBatch, FrozenState, Log, SnapshotReader, StateMachine};
 use forge_projections::ledger::{Account, Entry};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
@@ -249,7 +249,7 @@ pub fn decode(state: &mut dyn Read) -> io::Result<World> {
     Ok(world)
 }
 
-impl Machine for CommittedWorld {
+impl StateMachine for CommittedWorld {
     fn format(&self) -> u8 {
         self.format
     }

@@ -139,7 +139,7 @@ impl BlobRequest {
         Ok(self.hub.read(|world| {
             let blobs = world.tenants.blobs();
             // A job's intermediate blobs are visible only to its agents.
-            let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
+            let is_own = job.is_some_and(|job| blobs.is_referenced_by(self.project, digest, job));
             blobs
                 .get(self.project, digest)
                 .filter(|blob| is_own || blob.is_visible() || blob.is_private_to(user))

@@ -13,7 +13,7 @@ mod concurrency;
 mod connections;
 mod description;
 mod download;
-mod download_turns;
+mod download_slots;
 mod event_stream;
 mod json_body;
 mod limits;

@@ -2,7 +2,7 @@
 
 use super::body_drain::DRAINS_MAX;
 use super::concurrency::ConcurrencyLimits;
-use super::download_turns::DownloadTurns;
+use super::download_slots::DownloadSlots;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
@@ -100,7 +100,7 @@ pub struct Shared {
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
     pub uploads: UploadQueues,
-    pub downloads: DownloadTurns,
+    pub downloads: DownloadSlots,
     pub task_access: AccessCache,
     pub rate_limits: RateLimits,
     pub operations: &'static Operations,
@@ -142,7 +142,7 @@ impl RestState {
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
             concurrency: ConcurrencyLimits::new(limits.connections_per_address.min(limits.connections)),
             uploads: UploadQueues::default(),
-            downloads: DownloadTurns::default(),
+            downloads: DownloadSlots::default(),
             task_access: AccessCache::default(),
             rate_limits: RateLimits::new(limits),
             operations,

@@ -15,7 +15,7 @@ use crate::storage::backup::{Backup, BackupError, Object};
 use crate::storage::blobs::{self, BlobDir};
 use forge_event::{CLUSTER_FORMAT, Digest, EventIndex, NodeId, NodeMoved, RELEASE};
 use forge_log::files::{private_folder, sync_folder};
-use forge_log::{Machine, Options, make_sole_voter};
+use forge_log::{Options, StateMachine, make_sole_voter};
 use forge_network::{Identity, IdentityError};
 use forge_projections::World;
 use forge_protocol::HubAddress;
@@ -82,8 +82,8 @@ fn cannot_write(dir: &Path) -> impl Fn(io::Error) -> RestoreError + Copy + '_ {
 pub async fn verify(backup: &Backup, scratch: &Path) -> Result<(), RestoreError> {
     check_format(backup)?;
     let old = NodeFile::load(&backup.dir)?;
-    let allow_incomplete = false;
-    let missing = check_objects(backup, allow_incomplete)?;
+    let missing = missing_objects(backup)?;
+    require_complete(backup, &missing)?;
     let link = |from: &Path, to: &Path| std::os::unix::fs::symlink(from, to);
     let offline = restore_log(backup, (old.node(&backup.dir)?, String::new()), scratch, &missing, link).await?;
     let checked = check_state(backup, &offline).await;
@@ -118,7 +118,10 @@ pub async fn restore(
     let ca = own_ca.add_to(ca, &file.tls).map_err(InitError::from)?;
     // Load the certificate only to check the TLS settings.
     certificates::load(&file, &ca).map_err(InitError::from)?;
-    let missing = check_objects(backup, allow_incomplete)?;
+    let missing = missing_objects(backup)?;
+    if !allow_incomplete {
+        require_complete(backup, &missing)?;
+    }
 
     private_folder(dir).map_err(cannot_write(dir))?;
     save_ca(dir, &ca).map_err(InitError::from)?;
@@ -164,7 +167,7 @@ fn check_format(backup: &Backup) -> Result<(), RestoreError> {
 }
 
 /// Returns the objects that are missing or corrupt.
-fn check_objects(backup: &Backup, allow_incomplete: bool) -> Result<BTreeSet<Digest>, RestoreError> {
+fn missing_objects(backup: &Backup) -> Result<BTreeSet<Digest>, RestoreError> {
     let mut missing = BTreeSet::new();
     for object in backup.objects()? {
         let object = object?;
@@ -172,10 +175,15 @@ fn check_objects(backup: &Backup, allow_incomplete: bool) -> Result<BTreeSet<Dig
             missing.insert(object.digest);
         }
     }
-    if !allow_incomplete && let Some(first) = missing.first() {
-        return Err(RestoreError::Incomplete { count: missing.len(), first: backup.object_path(first) });
-    }
     Ok(missing)
+}
+
+/// Fails if any of the backup's objects is `missing`.
+fn require_complete(backup: &Backup, missing: &BTreeSet<Digest>) -> Result<(), RestoreError> {
+    match missing.first() {
+        Some(first) => Err(RestoreError::Incomplete { count: missing.len(), first: backup.object_path(first) }),
+        None => Ok(()),
+    }
 }
 
 fn copy_blob(from: &Path, to: &BlobDir) -> io::Result<()> {

@@ -58,7 +58,9 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         // Take over only the blobs that a dependency holds in the state. The outputs of its tasks need no hold, because
         // the dependency cannot be deleted before this job has ended.
         let is_held = |digest: &Digest| {
-            reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
+            reader.read(|world| {
+                after.iter().any(|after| world.tenants.blobs().is_referenced_by(project, digest, after.job))
+            })
         };
         for files in provided_files(&reader, &after, &blobs)? {
             digests.extend(files.iter().filter_map(|file| Some(file.stored()?.digest)).filter(is_held));
@@ -71,7 +73,11 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
 
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
         let digests: Vec<Digest> = hub.read(|world| {
-            digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()
+            digests
+                .iter()
+                .copied()
+                .filter(|digest| !world.tenants.blobs().is_referenced_by(project, digest, job))
+                .collect()
         });
         if digests.is_empty() {
             continue;

@@ -104,14 +104,14 @@ pub fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
         bytes = blob.bytes;
         name = blob.name.as_deref().map(String::from).or(name);
         projects.insert(project);
-        jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
+        jobs.extend(blobs.referrers(project, digest).take(LISTED_MAX));
     }
     // Add the jobs whose tasks uploaded the blob. The search serves as a loop, which ends once enough jobs are listed.
     // A read error is ignored, because the status reports damaged records separately.
     let _ = hub.retired().find_blob(digest, |blob| {
         bytes = blob.bytes;
         projects.extend(blobs.of_tasks().project(blob.job));
-        jobs.extend(blobs.of_tasks().holders(blob.job));
+        jobs.extend(blobs.of_tasks().referrers(blob.job));
         jobs.len() >= LISTED_MAX
     });
     let projects = projects.iter().map(ToString::to_string).collect();

@@ -52,7 +52,8 @@ pub fn leftover(hub: &Hub, job: JobId) -> Result<Option<JobDeleted>, Problem> {
         if !world.jobs.may_be_retired(job) {
             return None;
         }
-        let project = world.tenants.project_ids().find(|project| world.tenants.blobs().is_holder(*project, job))?;
+        let project =
+            world.tenants.project_ids().find(|project| world.tenants.blobs().has_references(*project, job))?;
         Some(JobDeleted { project, job, ended_at: Timestamp(0) })
     })
 }

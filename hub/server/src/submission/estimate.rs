@@ -32,7 +32,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     let metering = adapter.policy(&fact.spec).tasks.map(|tasks| tasks.metering);
     let demand = world.demand_of(fact, adapter).for_stage(adapter.shard_resources(&fact.spec, plan), model_shard_ns);
     let matching: Vec<_> = world.agents_for(&demand).collect();
-    let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    let capacities = matching.iter().map(|id| world.scheduler.fleet()[*id].capacity);
     let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
     let measured_ns = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, model_shard_ns);
     let (shard_ns, duration_basis) = match (metering, measured_ns) {
@@ -106,7 +106,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             concurrency,
-            idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
+            idle: matching.iter().filter(|id| world.scheduler.fleet()[**id].leases == 0).count() as u64,
         },
         rejected_agents: rejected(world, &demand, sees_agents),
         warnings,
@@ -145,7 +145,8 @@ fn shard_duration(ns: u64, p95_factor: u64) -> ShardDuration {
     ShardDuration { p50_ms: ns as f64 / 1e6, p95_ms: ns.saturating_mul(p95_factor) as f64 / 1e6 }
 }
 
-/// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot checks.
+/// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot
+/// checks.
 fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate> {
     if concurrency == 0 {
         return None;

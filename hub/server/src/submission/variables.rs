@@ -69,7 +69,7 @@ pub(super) async fn hide(submitter: &Submitter<'_>, validated: &mut Validated) -
 pub async fn reveal(requester: &Requester, id: JobId, job: &Job) -> Result<Option<Value>, Problem> {
     let Environment { env, env_values } = Environment::of(&job.submitted);
     let project = job.project();
-    let is_held = |digest| requester.hub.read(|world| world.tenants.blobs().is_held_by(project, &digest, id));
+    let is_held = |digest| requester.hub.read(|world| world.tenants.blobs().is_referenced_by(project, &digest, id));
     let owner = requester.hub.read(|world| world.tenants.user_of(job.by.key));
     if owner != requester.user || !env_values.is_some_and(is_held) {
         return Ok(None);

@@ -4,7 +4,7 @@ use crate::machine::{Tally, batch};
 use forge_event::archive::Reader;
 use forge_event::codec::encode_batch;
 use forge_event::{CLUSTER_FORMAT, Digest, EventBatch, EventIndex, Head, NodeId, Version};
-use forge_log::{AppendRejection, Appended, Log, Machine, Options, RaftLog};
+use forge_log::{AppendRejection, Appended, Log, Options, RaftLog, StateMachine};
 use forge_network::{Directory, Identity, Inbox, PublicKey, QuicTransport};
 use futures::StreamExt;
 use std::collections::BTreeMap;

@@ -32,15 +32,10 @@ const FORGOTTEN_MAX: usize = 1024;
 pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
     let id = AgentId::from_event(world.batch.index);
     world.verification.trust_mut().enrol(id, e.anchor);
-    world.scheduler.workers_mut().enrol(
-        id,
-        e.provider,
-        world.verification.trust()[id].lease_limit(),
-        world.batch.index,
-    );
+    world.scheduler.fleet_mut().enrol(id, e.provider, world.verification.trust()[id].lease_limit(), world.batch.index);
     // If a user's pool has started the machine, the agent belongs to that user.
     if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
-        world.scheduler.workers_mut().set_owner(id, user, &world.agents[id].capabilities);
+        world.scheduler.fleet_mut().set_owner(id, user, &world.agents[id].capabilities);
     }
     restart_absence(world, id);
 }
@@ -48,7 +43,7 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
 /// Passes the start of a session, a shutdown or a change of an operator's drain on to the other subsystems.
 pub fn availability_changed(world: &mut World, id: AgentId) {
     let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
-    world.scheduler.workers_mut().set_draining(id, is_draining);
+    world.scheduler.fleet_mut().set_draining(id, is_draining);
     restart_absence(world, id);
 }
 

@@ -49,7 +49,7 @@ impl World {
     ///
     /// An earlier upload of `digest` is not counted, so that it can be retried. All others count even if the project
     /// already had the blob, because a difference would reveal a spot check.
-    pub fn upload_allowance(
+    pub fn upload_limit(
         &self,
         agent: AgentId,
         lease: LeaseId,
@@ -74,11 +74,11 @@ impl World {
 }
 
 /// Makes a job hold more of its project's blobs, which protects them from deletion.
-pub fn hold_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
+pub fn reference_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
     let project = world.jobs[job].project();
     for digest in digests {
         note_if_added(world, job, *digest);
-        world.tenants.blobs_mut().hold_inputs(project, job, &[*digest]);
+        world.tenants.blobs_mut().reference_inputs(project, job, &[*digest]);
     }
     move_added_to_disk(world, job);
 }

@@ -48,7 +48,7 @@ pub fn candidates(world: &World, job: JobId, shard: ShardIndex) -> impl Iterator
 pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Iterator<Item = AgentId> {
     world.agents.connected().filter(move |id| {
         world.agents[*id].accepts_work()
-            && world.scheduler.workers().meets(*id, &demand)
+            && world.scheduler.fleet().meets(*id, &demand)
             && world.verification.trust()[*id].lease_limit() > 0
     })
 }
@@ -86,6 +86,6 @@ pub fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[Ag
 ///
 /// Crashes within one provider are no proof, unless the agent is an anchor or there is no other provider.
 pub fn crash_testers(world: &World, job: JobId, shard: ShardIndex) -> impl Fn(AgentId) -> bool {
-    let sole_provider = uncorroborated(world, job, shard, &world.scheduler.history(job, shard).setbacks.crashed);
+    let sole_provider = uncorroborated(world, job, shard, &world.scheduler.history(job, shard).failed_attempts.crashed);
     move |agent| sole_provider.is_none_or(|sole| world.agents[agent].anchor || world.agents[agent].provider != sole)
 }

@@ -6,7 +6,7 @@ use forge_event::{AgentId, JobId, ShardIndex};
 
 /// Returns the agents that recently failed a shard.
 pub fn failed_by(world: &World, job: JobId, shard: ShardIndex) -> &[AgentId] {
-    &world.scheduler.history(job, shard).setbacks.failed_by
+    &world.scheduler.history(job, shard).failed_attempts.failed_by
 }
 
 /// Changes the history of a shard of an unfinished job.

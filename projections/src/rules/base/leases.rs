@@ -1,8 +1,8 @@
 //! Granting leases, and keeping agents free for a shard that does not fit yet.
 //!
 //! An agent that is kept free in this way is *withheld*: for the rest of the batch, other shards may not reserve its
-//! resources. A shard's *demand* is what it requires of an agent. Its *shape* is its demand without the amounts of
-//! CPUs, memory and disk. An attempt's *allowance* is the time that it may take.
+//! resources. A shard's *demand* is what it requires of an agent. Its *requirement class* is its demand without the
+//! amounts of CPUs, memory and disk. An attempt's *timeout* is the time that it may take.
 
 use super::decider::Decider;
 use crate::demand::Demand;
@@ -51,12 +51,12 @@ pub fn grant(d: &mut Decider<'_>, assignment: Assignment) {
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
 ///
-/// The terms include the attempt's expected time and its allowance. `shards` must not be empty.
+/// The terms include the attempt's expected time and its timeout. `shards` must not be empty.
 pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
-    // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
+    // Earlier attempts that ran out of time lengthen this one's timeout. For a spot check, every unanswered attempt
     // counts as one.
     let overruns = if role.is_work() {
-        Some(world.scheduler.history(job, shards.0[0].first).setbacks.overruns)
+        Some(world.scheduler.history(job, shards.0[0].first).failed_attempts.overruns)
     } else {
         let checks = shards.iter().filter_map(|shard| world.verification.spot_checks().get(job, shard));
         checks.map(|check| check.unanswered() as u32).max()
@@ -66,15 +66,15 @@ pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Rol
 
 /// Returns whether a shard may go to an agent that is possibly being kept free for another.
 pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
-    let worker = &world.scheduler.workers()[id];
+    let agent = &world.scheduler.fleet()[id];
     // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
     // prefetch window, which are skipped when agents are withheld for large shards.
-    worker.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && worker.free_leases() > 0
+    agent.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && agent.free_leases() > 0
 }
 
 /// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
 ///
-/// `blocked` has the sizes of the earlier work of the same shape for which agents are withheld.
+/// `blocked` has the sizes of the earlier work of the same requirement class for which agents are withheld.
 ///
 /// The agents that are closest to having room are chosen, leaving out those that are withheld already.
 pub fn agents_to_withhold(
@@ -87,7 +87,7 @@ pub fn agents_to_withhold(
     let scheduler = &d.world.scheduler;
     let seen_max = scheduler.search_limit(WITHHELD_SEEN_MAX);
     let is_available = |id| !d.withheld.contains(&id) && is_eligible(id);
-    scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
+    scheduler.fleet().closest_to_room(demand, count, blocked, seen_max, is_available)
 }
 
 /// Returns the event that withdrew the consent to leases that are about to end, if one did.

@@ -52,7 +52,7 @@ pub fn may_fit_elsewhere(world: &World, e: &ShardRequeued, agent: AgentId, repor
         return false;
     }
     let shard = e.shards.0[0].first;
-    let disk_bytes = |id: AgentId| world.scheduler.workers()[id].capacity.disk_bytes;
+    let disk_bytes = |id: AgentId| world.scheduler.fleet()[id].capacity.disk_bytes;
     // Similar machines differ a little in their free space, and are not all worth trying.
     let larger_bytes = disk_bytes(agent).saturating_add(disk_bytes(agent) / 8);
     let failed = failed_by(world, e.job, shard);

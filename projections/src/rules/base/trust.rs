@@ -18,5 +18,5 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
 /// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
 pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
     let reputation = &world.verification.trust()[agent];
-    world.scheduler.workers_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());
+    world.scheduler.fleet_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());
 }

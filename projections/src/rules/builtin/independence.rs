@@ -49,7 +49,7 @@ pub fn available<'w>(
     demand: &'w Demand,
 ) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     let present = world.agents.iter().filter_map(move |(id, _)| availability(world, job, id));
-    present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.workers().meets(*id, demand))
+    present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.fleet().meets(*id, demand))
 }
 
 /// Returns whether an independent agent could confirm an agent's result for a shard.
@@ -81,7 +81,7 @@ pub fn confirmable_capacity(
     let mut anchor_capacity = 0;
     let mut by_provider = BTreeMap::new();
     for (agent, _) in available(world, id, &demand_of_check(world, id, shard)) {
-        let capacity = resource(world.scheduler.workers()[agent].capacity);
+        let capacity = resource(world.scheduler.fleet()[agent].capacity);
         let provider_capacity = by_provider.entry(world.agents[agent].provider).or_default();
         *provider_capacity = capacity.max(*provider_capacity);
         if world.agents[agent].anchor && !world.jobs[id].is_critical() {

@@ -79,11 +79,11 @@ pub fn signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], ada
             _ => {}
         }
     }
-    // A probe is a shard that another agent has failed, and that decides whether that agent is at fault. An anchor's
+    // A rerun is a shard that another agent has failed, and that decides whether that agent is at fault. An anchor's
     // result shows that the shard can be computed, so the failure is blamed on that agent.
     if world.agents[agent].anchor {
         for (result, _) in &work {
-            world.verification.trust_mut().resolve_probe(result.lease.job, result.lease.shard, world.batch.index);
+            world.verification.trust_mut().resolve_rerun(result.lease.job, result.lease.shard, world.batch.index);
         }
     }
     // Find these shards now, before folding forgets that they were resumed. They are recalled at the end, to be

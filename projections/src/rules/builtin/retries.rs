@@ -107,14 +107,15 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
 /// In a busy cluster, often only the agent that has just lost the shard has room for it, and would get it back for
 /// ever.
 pub fn stalling_agents(world: &World, (id, shard): (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
-    let workers = world.scheduler.workers();
-    let setbacks = &world.scheduler.history(id, shard).setbacks;
+    let fleet = world.scheduler.fleet();
+    let failed_attempts = &world.scheduler.history(id, shard).failed_attempts;
     // The stallers are the agents that failed the shard, if it has ever run out of time, and those that disconnected
     // with it more than once. They count only if the shard would reserve resources on them.
     let is_staller = move |agent| {
-        setbacks.stallers().any(|staller| staller == agent) && workers[agent].reservation_for(demand) != Resources::NONE
+        failed_attempts.stallers().any(|staller| staller == agent)
+            && fleet[agent].reservation_for(demand) != Resources::NONE
     };
-    let has_alternative = setbacks.stallers().any(is_staller) && {
+    let has_alternative = failed_attempts.stallers().any(is_staller) && {
         // A shard that is suspected of crashing agents may go only to one whose crash would count as evidence.
         let may_test_crash = crash_testers(world, id, shard);
         candidates(world, id, shard).any(|agent| !is_staller(agent) && may_test_crash(agent))

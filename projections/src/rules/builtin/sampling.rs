@@ -67,12 +67,12 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
     let mut needs_check = verification.trust()[agent].trust_level == TrustLevel::Probation
         && verification.spot_checks().count_of(agent) == 0;
-    if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
+    if percent == 0 && !needs_check && !verification.trust().has_reruns(job) {
         return;
     }
     for result in whole_results {
-        // A probe is a shard that tests a failing agent. It is always checked, to find out who was at fault.
-        if verification.trust().is_probe(job, result.lease.shard) {
+        // A rerun is a shard that tests a failing agent. It is always checked, to find out who was at fault.
+        if verification.trust().is_rerun(job, result.lease.shard) {
             verification.spot_checks_mut().choose(Candidate::from(*result));
         } else {
             // Only the first result is forced into the sample.

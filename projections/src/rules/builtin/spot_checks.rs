@@ -6,7 +6,7 @@
 //! which only an anchor or another provider can confirm the result. A *critical* job needs every result confirmed.
 //!
 //! An *anchor* is an agent that the operator trusts. A verifier is *independent* of an agent if it is an anchor or
-//! belongs to another provider, and *credible* unless it has been removed or suspended. A *probe* is a shard that an
+//! belongs to another provider, and *credible* unless it has been removed or suspended. A *rerun* is a shard that an
 //! agent has failed, and whose success elsewhere shows that agent to be at fault. An agent's *holdback* is the part of
 //! its earnings that is still held, and that it can forfeit.
 //!
@@ -79,7 +79,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             asked: Vec::new(),
             ready_at: Some(ready_at),
             origin: world.batch.index,
-            by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_probe(e.job, shard),
+            by_anchor: random.below(100) < anchor_percent || world.verification.trust().is_rerun(e.job, shard),
             seed: random.below(u32::MAX),
             // If the verification budget runs short, the checked agent helps to pay for the check. Allow that only for
             // a result's first check, so that the agent does not pay twice.
@@ -165,7 +165,7 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     let SignedResult { agent, lease, .. } = check.result;
     let is_independent = check.confirmations().any(|verifier| may_release_holdback(world, verifier.agent, agent));
     if is_independent {
-        world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
+        world.verification.trust_mut().resolve_rerun(lease.job, lease.shard, world.batch.index);
     }
     world.verification.record_outcome(&check.result, CheckOutcome::Confirmed);
     // A confirmation also doubles the lease limit of an agent on probation, which the scheduler has to be told.

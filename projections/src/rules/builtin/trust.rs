@@ -6,7 +6,7 @@
 //! agent's *siblings* are its provider's other agents, apart from anchors.
 //!
 //! Failures alone do not quarantine an agent, because the shard may be at fault. Instead, a failed shard becomes a
-//! *probe*, and the agent is blamed if the shard then succeeds elsewhere.
+//! *rerun*, and the agent is blamed if the shard then succeeds elsewhere.
 //!
 //! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
@@ -65,13 +65,13 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     if is_exempt || reason.ending().blame != Blame::Agent {
         return;
     }
-    // The first of the shards becomes a probe: at once after an invalid result, and otherwise each time that the agent
-    // has failed another `probe_after` times in a row.
+    // The first of the shards becomes a rerun: at once after an invalid result, and otherwise each time that the agent
+    // has failed another `rerun_after` times in a row.
     if *reason == RequeueReason::Rejected {
         world.verification.trust_mut().record_invalid_result(ended.agent, (*job, shards.0[0].first));
     } else {
-        let probe_after = world.verification.setting(QuarantinedAfter);
-        world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), probe_after);
+        let rerun_after = world.verification.setting(QuarantinedAfter);
+        world.verification.trust_mut().record_failure(ended.agent, (*job, shards.0[0].first), rerun_after);
     }
 }
 
@@ -107,7 +107,7 @@ pub fn suspend_arrivals(d: &mut Decider<'_>) {
 
 /// Quarantines agents that keep failing, or return an invalid result, where others succeed.
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
-    // These are the agents that a probe has blamed in this batch.
+    // These are the agents that a rerun has blamed in this batch.
     for (agent, reason) in d.world.verification.trust().failing() {
         let reputation = &d.world.verification.trust()[agent];
         // Read the count of failures again. It has been reset if, since the agent was listed as failing, it has

@@ -65,6 +65,30 @@ enum VerifierSearch {
     None,
 }
 
+/// Adds one spot check to the `pending` assignments.
+///
+/// An assignment that reserves resources is emitted at once and by itself, because the search for the next verifier
+/// sees only the reservations that are in the state.
+fn assign_check(
+    d: &mut Decider<'_>,
+    pending: &mut Pending,
+    (job, shard): (JobId, ShardIndex),
+    agent: AgentId,
+    attempt: AttemptNumber,
+) {
+    let demand = demand_of_check(&d.world, job, shard);
+    let reserves_resources = d.world.scheduler.fleet()[agent].reservation_for(&demand) != Resources::NONE;
+    if reserves_resources {
+        pending.flush(d);
+    }
+    let stage = d.world.jobs[job].stage_number_of(shard);
+    pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
+    *pending.counts.entry(agent).or_default() += 1;
+    if reserves_resources {
+        pending.flush(d);
+    }
+}
+
 /// Assigns waiting spot checks, and abandons those that no agent can carry out.
 pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
@@ -102,20 +126,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             }
             Some((attempt, VerifierSearch::Free(agent))) => {
                 d.assignable -= 1;
-                // An assignment that reserves resources is emitted at once, because the next search sees
-                // only the reservations in the state.
-                let reserves_resources = d.world.scheduler.workers()[agent]
-                    .reservation_for(&demand_of_check(&d.world, job, shard))
-                    != Resources::NONE;
-                if reserves_resources {
-                    pending.flush(d);
-                }
-                let stage = d.world.jobs[job].stage_number_of(shard);
-                pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
-                *pending.counts.entry(agent).or_default() += 1;
-                if reserves_resources {
-                    pending.flush(d);
-                }
+                assign_check(d, &mut pending, (job, shard), agent, attempt);
             }
             Some((_, VerifierSearch::None)) | None => {
                 pending.flush(d);
@@ -167,7 +178,7 @@ impl<'w> Eligibility<'w> {
                 && check.asked.iter().all(|asked| is_independent_of(world, id, *asked));
             return (is_fresh || !wants_fresh)
                 && self.can_vote(id)
-                && world.scheduler.workers().meets(id, demand)
+                && world.scheduler.fleet().meets(id, demand)
                 && world.verification.trust()[id].lease_limit() > 0;
         }
         let may_be_asked = match check.asked.iter().filter(|asked| **asked == id).count() {
@@ -181,7 +192,7 @@ impl<'w> Eligibility<'w> {
         };
         may_be_asked
             && id != check.result.agent
-            && world.scheduler.workers().meets(id, demand)
+            && world.scheduler.fleet().meets(id, demand)
             && !world.verification.trust()[id].is_suspect()
     }
 
@@ -241,19 +252,19 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
 /// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
 fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> VerifierSearch {
     let Eligibility { world, check, demand, .. } = eligibility;
-    let workers = world.scheduler.workers();
+    let fleet = world.scheduler.fleet();
     let job = check.result.lease.job;
     let providers: Vec<ProviderId> = check.results().filter_map(|result| provider_of(world, result.agent)).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
     let is_eligible = |id: &AgentId| eligibility.allows(*id);
-    let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
+    let load = |id: &AgentId| fleet[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
     // A check may go somewhat beyond the agent's window, but not beyond `leases_max`, the limit on an agent that has
     // run short of a resource.
     let has_room = |id: &AgentId| {
-        let worker = &workers[*id];
-        load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
-            && load(id) < worker.leases_max()
-            && worker.has_free_resources_for(demand)
+        let record = &fleet[*id];
+        load(id) < record.window + (record.window / 8).max(CHECKS_AHEAD_MIN)
+            && load(id) < record.leases_max()
+            && record.has_free_resources_for(demand)
             && !world.scheduler.is_building(*id, job)
             && may_use(world, withheld, *id, demand)
     };
@@ -285,7 +296,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
         return VerifierSearch::Free(agent);
     }
     // Also wait for an eligible agent that has only just disconnected, because it usually returns within seconds.
-    let may_return = || workers.in_grace().any(|id| eligibility.allows_once_connected(id));
+    let may_return = || fleet.in_grace().any(|id| eligibility.allows_once_connected(id));
     if world.agents.connected().any(|id| is_eligible(&id)) || may_return() {
         VerifierSearch::Busy
     } else {

@@ -6,7 +6,7 @@
 
 use crate::adapter::{Adapters, UploadLimit};
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::rules::base::blobs::hold_inputs;
+use crate::rules::base::blobs::reference_inputs;
 use crate::rules::execution;
 use crate::world::World;
 use alloc::format;
@@ -36,8 +36,8 @@ pub fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitt
     ensure(e.job == Some(lease.job) && e.name.is_none(), || {
         Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
     })?;
-    let allowance = world.upload_allowance(agent, lease, &e.digest, adapters);
-    let UploadLimit { bytes, blobs } = allowance.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
+    let limit = world.upload_limit(agent, lease, &e.digest, adapters);
+    let UploadLimit { bytes, blobs } = limit.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
     ensure(e.bytes <= bytes && blobs > 0, || Rejection::QuotaExceeded {
         detail: format!(
             "a blob of {} bytes would exceed the upload limit of attempt {lease}: {bytes} bytes and {blobs} blobs remain",
@@ -88,7 +88,7 @@ pub fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
 /// Makes a job hold its listed inputs, and ends the listing with its last part.
 pub fn listed(world: &mut World, e: &JobInputsListed) {
     let project = world.jobs[e.job].project();
-    hold_inputs(world, e.job, &e.digests);
+    reference_inputs(world, e.job, &e.digests);
     if e.is_complete {
         world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
         world.jobs.finish_listing(e.job);

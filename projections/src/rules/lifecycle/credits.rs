@@ -22,8 +22,8 @@ use crate::rules::base::payments::hold_back;
 use crate::rules::execution;
 use crate::world::World;
 use forge_event::{
-    CreditAccrued, CreditForfeited, CreditRefunded, CreditReturned, CreditShared, CreditVoided, Credits, Elapsed,
-    Event, JobId, LeaseId, PaidResults, PostReason, Purpose, TransferId,
+    CreditAccrued, CreditForfeited, CreditPosted, CreditRefunded, CreditReturned, CreditShared, CreditVoided, Credits,
+    Elapsed, Event, JobId, LeaseId, PaidResults, PostReason, Purpose, TransferId,
 };
 
 /// Applies an event of the ledger, and its consequences for the other subsystems.
@@ -47,32 +47,8 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             unspend(world, e.job, e.amount);
         }
         Event::CreditRefunded(e) => unspend(world, e.job, e.amount),
-        Event::CreditPosted(e) => {
-            let confirmations = world.verification.trust()[e.agent].independent_count;
-            // An agent that is being forgotten gets everything that is held, as if all of it had expired.
-            let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
-            // Release the earnings. The call returns the last event that added to them.
-            world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
-            if e.reason == PostReason::Verified {
-                world.batch.because(world.verification.trust().last_evidence());
-            }
-        }
-        Event::CreditForfeited(e) => {
-            let verdict = world.verification.trust().last_verdict(e.agent);
-            world.batch.because(verdict.expect("a forfeit follows a verdict"));
-        }
-        Event::CreditReturned(e) => {
-            for refund in world.ledger.refunds() {
-                if refund.agent == e.agent && refund.only.is_none_or(|(project, _)| project == e.project) {
-                    world.batch.because(refund.cause);
-                }
-            }
-        }
-        Event::CreditShared(e) => {
-            let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
-            world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
-        }
-        _ => {}
+        Event::CreditPosted(e) => release_earnings(world, e),
+        _ => link_to_cause(world, event),
     }
     if let Event::CreditAccrued(CreditAccrued { job, .. })
     | Event::CreditVoided(CreditVoided { job, .. })
@@ -94,6 +70,40 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         funding::refresh(world, project);
     }
     world.batch.metadata.entries = entries;
+}
+
+/// Takes the earnings that an event has made payable out of their agent's holdback.
+fn release_earnings(world: &mut World, e: &CreditPosted) {
+    let confirmations = world.verification.trust()[e.agent].independent_count;
+    // An agent that is being forgotten gets everything that is held, as if all of it had expired.
+    let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { world.elapsed() };
+    let last_earned = world.ledger.release_holdback(e.agent, confirmations, expired_by);
+    world.batch.because(last_earned);
+    if e.reason == PostReason::Verified {
+        world.batch.because(world.verification.trust().last_evidence());
+    }
+}
+
+/// Records why an event has taken earnings from an agent's holdback, if it is such an event.
+fn link_to_cause(world: &mut World, event: &Event) {
+    match event {
+        Event::CreditForfeited(e) => {
+            let verdict = world.verification.trust().last_verdict(e.agent);
+            world.batch.because(verdict.expect("a forfeit follows a verdict"));
+        }
+        Event::CreditReturned(e) => {
+            for refund in world.ledger.refunds() {
+                if refund.agent == e.agent && refund.only.is_none_or(|(project, _)| project == e.project) {
+                    world.batch.because(refund.cause);
+                }
+            }
+        }
+        Event::CreditShared(e) => {
+            let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
+            world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
+        }
+        _ => {}
+    }
 }
 
 /// Takes credits that a job has given back off its project's daily total. The job has finished, its last tasks are

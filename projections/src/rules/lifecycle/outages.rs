@@ -4,10 +4,10 @@
 //! |---|---|---|
 //! | no leader, or a stalled one | `leader.started`, `leader.resumed` | the lease clock skips the outage |
 //! | no agent can reach the hub | `leases.paused` | the lease clock stops until they have had time to return |
-//! | storage full or away | `storage.changed` | agents that keep reporting keep their leases, beyond any allowance |
+//! | storage full or away | `storage.changed` | agents that keep reporting keep their leases, beyond any timeout |
 //!
 //! The *lease clock* measures lease deadlines, and does not count the time of the first two kinds of outage. An
-//! attempt's *allowance* is the total time that it may take, and a *term* is the time until its lease has to be
+//! attempt's *timeout* is the total time that it may take, and a *term* is the time until its lease has to be
 //! renewed. A *grant* is the leases from one `shard.assigned` event that their agent still holds.
 
 use crate::rules::base::decider::Decider;
@@ -56,13 +56,13 @@ pub fn storage_changed(world: &mut World, e: &StorageChanged) {
     let earlier = world.cluster.storage_outage();
     world.cluster.set_storage_fault(e.fault, now);
     match (earlier, e.fault) {
-        // An outage begins, during which attempts may exceed their allowance. Renew all leases now, because their
-        // current terms may have been cut short to fit the allowance.
+        // An outage begins, during which attempts may exceed their timeout. Renew all leases now, because their
+        // current terms may have been cut short to fit the timeout.
         (None, Some(_)) => world.scheduler.renew_all(world.agents.connected(), &world.cluster, now.at),
         // The outage ends. Running attempts get more time, to make up for it.
         (Some(outage), None) => {
             let lasted = now.elapsed.since(outage.since);
-            world.scheduler.extend_allowances(lasted, RECOVERY_TIME, now.elapsed);
+            world.scheduler.extend_timeouts(lasted, RECOVERY_TIME, now.elapsed);
             world.cluster.end_outage(now);
         }
         _ => {}

@@ -1,8 +1,8 @@
 //! Quarantining and removing agents, whether an operator asks for that or verification does.
 //!
-//! A *quarantined* agent gets at most one lease at a time, and a *removed* one is barred for good. A *verdict* against
-//! an agent makes it forfeit its *holdback*, the earnings that are still held. To *recall* an agent's results is to
-//! take them out of unfinished jobs, so that their shards run again.
+//! A *quarantined* agent gets at most one lease at a time, and a *removed* one gets none ever again. A *verdict*
+//! against an agent makes it forfeit its *holdback*, the earnings that are still held. To *recall* an agent's results
+//! is to take them out of unfinished jobs, so that their shards run again.
 
 use crate::adapter::Adapters;
 use crate::ledger::Refund;

@@ -56,28 +56,41 @@ impl World {
     }
 }
 
-/// Works out the answer to a poll: which machines have ended, how many to start, and whether to wait for other pools.
-fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Answer {
-    let pool = &world.agents.pools()[id];
-    let Some(listed) = &poll.listed else { return Answer::default() };
-    let is_listed = |machine_id: &EventIndex| listed.binary_search(machine_id).is_ok();
-    // `need.alone` is the number of machines needed if no other pool helps, and `need.shared` the number if the other
-    // pools' pending machines arrive.
-    let need = need::of(world, id, now);
+/// A pool's machines, sorted by what a poll has shown about them.
+struct Inventory {
+    ended: Vec<(EventIndex, MachineEnd)>,
+    kept: Vec<EventIndex>,
+    /// How many of the kept machines will take waiting work.
+    coming_count: u32,
+}
 
+/// Decides for each of a pool's machines whether it has ended, is no longer wanted, or is kept.
+///
+/// `listed` and `failed` are the sorted machines that the pool's engine reports as present and as failed.
+/// `needed_count` is the number of machines that the waiting work needs.
+fn take_inventory(
+    world: &World,
+    id: EventIndex,
+    listed: &[EventIndex],
+    failed: &[EventIndex],
+    needed_count: u32,
+    now: Elapsed,
+) -> Inventory {
+    let pool = &world.agents.pools()[id];
+    let is_listed = |machine_id: &EventIndex| listed.binary_search(machine_id).is_ok();
     let mut ended = Vec::new();
     let mut kept = Vec::new();
-    // Counts the machines that are kept in order to take waiting work. The loop visits the oldest first, so if there
-    // are too many, those that have queued longest at the engine (such as Slurm) are kept.
     let mut coming_count = 0;
+    // The loop visits the oldest machines first, so if there are too many, it keeps those that have queued longest at
+    // the engine (such as Slurm).
     for (machine_id, machine) in world.agents.pools().machines(id) {
         // A machine that the engine does not list is gone, unless it was requested too recently to be listed.
         let is_missing = !is_listed(&machine_id)
             && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
-        let is_gone = is_missing || poll.failed.binary_search(&machine_id).is_ok();
+        let is_gone = is_missing || failed.binary_search(&machine_id).is_ok();
         // A machine is not needed if enough others are coming, or if it was requested before the pool's settings
         // changed.
-        let is_needless = coming_count >= need.alone || machine_id < pool.declared;
+        let is_needless = coming_count >= needed_count || machine_id < pool.declared;
         if machine.agent.is_none() && !can_enrol(world, machine_id) {
             ended.push((machine_id, MachineEnd::Withdrawn));
         } else if let Some(reason) = end_of(world, machine, is_gone) {
@@ -91,6 +104,19 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
             kept.push(machine_id);
         }
     }
+    Inventory { ended, kept, coming_count }
+}
+
+/// Works out the answer to a poll: which machines have ended, how many to start, and whether to wait for other pools.
+fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Answer {
+    let pool = &world.agents.pools()[id];
+    let Some(listed) = &poll.listed else { return Answer::default() };
+    let is_listed = |machine_id: &EventIndex| listed.binary_search(machine_id).is_ok();
+    // `need.alone` is the number of machines needed if no other pool helps, and `need.shared` the number if the other
+    // pools' pending machines arrive.
+    let need = need::of(world, id, now);
+
+    let Inventory { ended, kept, coming_count } = take_inventory(world, id, listed, &poll.failed, need.alone, now);
 
     let present_count = listed.len() + kept.iter().filter(|machine_id| !is_listed(machine_id)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
@@ -102,10 +128,10 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     let may_defer = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
     let wanted_count = missing_count_for(if may_defer { need.shared } else { need.alone });
     // Start nothing in a poll that finds a machine which has failed, or has ended without ever having had work.
-    let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
+    let has_wasted_machine = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
     Answer {
         ended,
-        start_count: if has_setback { 0 } else { wanted_count.min(start_limit(world, pool, &kept, now)) },
+        start_count: if has_wasted_machine { 0 } else { wanted_count.min(start_limit(world, pool, &kept, now)) },
         deferral_change: if is_deferring == pool.deferring_since.is_some() { None } else { Some(is_deferring) },
     }
 }
@@ -123,7 +149,7 @@ fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> 
         Some(agent) if agent.session.is_some() || !is_gone => None,
         // The agent has enrolled, but never connected.
         Some(agent) if agent.epoch == 0 => Some(MachineEnd::Failed),
-        Some(_) if world.scheduler.workers()[id].has_had_work() => Some(MachineEnd::Exited),
+        Some(_) if world.scheduler.fleet()[id].has_had_work() => Some(MachineEnd::Exited),
         Some(_) => Some(MachineEnd::Unused),
     }
 }
@@ -135,7 +161,7 @@ fn awaits_work(world: &World, pool: &Pool, machine: Machine) -> bool {
     if pool.spec.host_count > 0 && world.agents[id].session.is_some() {
         return false;
     }
-    !world.scheduler.workers()[id].has_had_work()
+    !world.scheduler.fleet()[id].has_had_work()
 }
 
 /// Returns how many machines a pool may start at once, given those that it has.
@@ -198,9 +224,9 @@ pub(super) fn decide(d: &mut Decider<'_>) {
 pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
     let now = world.now();
     let token = world.agents[e.agent].enrolment;
-    let lifetime = world.scheduler.workers()[e.agent].lifetime;
+    let lifetime = world.scheduler.fleet()[e.agent].lifetime;
     if world.agents.pools_mut().record_session(token, e, lifetime, now) {
-        world.scheduler.workers_mut().set_pooled(e.agent);
+        world.scheduler.fleet_mut().set_pooled(e.agent);
     }
 }
 

@@ -8,8 +8,8 @@
 //! a machine that a pool may start, either as one of its agents has offered it or as assumed from its settings. A
 //! *competitor* is another pool with machines pending.
 //!
-//! The queue is indexed by *shape*, which is what a shard requires of an agent apart from amounts. A *part* is one
-//! entry of the queue: either a job's retries or its *untouched* shards, which have never been assigned. A `Room` is a
+//! The queue is indexed by *requirement class*, which is what a shard requires of an agent apart from amounts. A *queue
+//! entry* is either a job's retries or its *untouched* shards, which have never been assigned. A `FreeCapacity` is a
 //! set of machine sizes, one of which a shard has to fit.
 
 use crate::agents::{Pool, PoolState, Sample};
@@ -21,7 +21,7 @@ use crate::rules::builtin::verifiers::Eligibility;
 use crate::rules::execution;
 use crate::rules::lifecycle::scheduling::assign::startable_count;
 use crate::rules::tasks::verifiers;
-use crate::scheduler::{JobWork, Part, Position, Room};
+use crate::scheduler::{FreeCapacity, JobWork, QueueEntry, ShardPosition};
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
@@ -37,8 +37,8 @@ const WORTHWHILE_MS_MIN: u64 = 1;
 const WORTHWHILE_MS_MAX: u64 = 60_000;
 /// Maximum number of retries and runs of alike shards that one estimate of a pool's need examines.
 const ITEMS_SEEN_MAX: usize = 16_384;
-/// Maximum number of shapes with suitable work that one estimate of a pool's need examines.
-const SHAPES_SEEN_MAX: usize = 64;
+/// Maximum number of requirement classes with suitable work that one estimate of a pool's need examines.
+const REQUIREMENT_CLASSES_SEEN_MAX: usize = 64;
 /// Maximum number of other pools whose pending machines are subtracted.
 const COMPETITORS_SEEN_MAX: usize = 16;
 /// Maximum number of one job's spot checks that one estimate of a pool's need examines.
@@ -133,11 +133,11 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
 fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
     let scheduler = &world.scheduler;
     // Take one grant of each disconnected agent that still holds leases.
-    let stuck_grants = scheduler.workers().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
+    let stuck_grants = scheduler.fleet().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
     world.agents.losses().paused_for(now) >= PAUSE_MAX
         && world.agents.connected_count() == 0
-        && stuck_grants.take(SHAPES_SEEN_MAX).any(|grant| {
-            let job = world.jobs.unfinished(grant.job).filter(|job| !job.is_held_back());
+        && stuck_grants.take(REQUIREMENT_CLASSES_SEEN_MAX).any(|grant| {
+            let job = world.jobs.unfinished(grant.job).filter(|job| !job.is_paused_or_over_quota());
             job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
         })
 }
@@ -145,7 +145,7 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
 /// Returns whether a job waits for a spot check that a pool's machine could carry out, and no connected agent can.
 fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
-    let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| !job.is_held_back()));
+    let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| !job.is_paused_or_over_quota()));
     for job in jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX) {
         // Find a check that the job cannot do without and that no agent is working on. The pool's provider must have no
         // result in it yet, and the pool's machines must be able to run it.
@@ -169,70 +169,78 @@ impl Count<'_> {
     fn add_queue(&mut self, pool: &Pool) {
         let world = self.world;
         let queue = world.scheduler.queue();
-        let mut shapes_left = SHAPES_SEEN_MAX;
-        for shape_number in queue.shapes().referenced() {
-            let shape = &queue.shapes()[shape_number];
-            let samples = world.samples_for(pool, shape);
-            let mut room = Room::default();
+        let mut classes_left = REQUIREMENT_CLASSES_SEEN_MAX;
+        for class_number in queue.requirement_classes().referenced() {
+            let requirement_class = &queue.requirement_classes()[class_number];
+            let samples = world.samples_for(pool, requirement_class);
+            let mut free_capacity = FreeCapacity::default();
             for sample in samples.iter() {
-                room.add(sample.capacity());
+                free_capacity.add(sample.capacity());
             }
-            let is_servable =
-                |&(job, part): &(JobId, Part)| samples.iter().any(|sample| suits(sample, &world.jobs[job], part));
-            let mut parts = queue.startable(shape_number, &room).filter(is_servable).peekable();
-            if samples.is_empty() || parts.peek().is_none() {
+            let is_servable = |&(job, entry): &(JobId, QueueEntry)| {
+                samples.iter().any(|sample| suits(sample, &world.jobs[job], entry))
+            };
+            let mut entries = queue.startable(class_number, &free_capacity).filter(is_servable).peekable();
+            if samples.is_empty() || entries.peek().is_none() {
                 continue;
             }
             for competitor in &mut self.competitors {
-                competitor.samples = world.samples_for(competitor.pool, shape);
+                competitor.samples = world.samples_for(competitor.pool, requirement_class);
                 competitor.samples.retain(|sample| competitor.pool.samples.is_likely(sample));
             }
-            for (job, part) in parts {
-                self.add_part(pool, job, part, &samples, &room);
+            for (job, entry) in entries {
+                self.add_entry(pool, job, entry, &samples, &free_capacity);
                 if self.items_left == 0 {
                     return;
                 }
             }
-            shapes_left -= 1;
-            if shapes_left == 0 {
+            classes_left -= 1;
+            if classes_left == 0 {
                 return;
             }
         }
     }
 
-    /// Counts the shards of one entry of the queue that fit into `room`.
+    /// Counts the shards of one entry of the queue that fit into `free_capacity`.
     ///
-    /// `samples` has the pool's machines that suit the entry's shape, and `room` their sizes. The count goes into
-    /// `self.alone` and `self.shared`.
-    fn add_part(&mut self, pool: &Pool, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
+    /// `samples` has the pool's machines that suit the entry's requirement class, and `free_capacity` their sizes. The
+    /// count goes into `self.alone` and `self.shared`.
+    fn add_entry(
+        &mut self,
+        pool: &Pool,
+        id: JobId,
+        entry: QueueEntry,
+        samples: &[Cow<'_, Sample>],
+        free_capacity: &FreeCapacity,
+    ) {
         let world = self.world;
         let job = &world.jobs[id];
         let work = world.scheduler.work(id).expect("a queued job is unfinished");
-        for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
+        for (first, count) in alike_shards(job, work, entry, free_capacity).take(self.items_left) {
             self.items_left -= 1;
             // Skip a task that waits to be checked if this provider's vote would not count.
             if !verifiers::welcomes(world, id, first, pool.provider) {
                 continue;
             }
             let demand = work.demand(job, first);
-            let Some(sample) = first_suitable(samples, job, part, &demand) else { continue };
+            let Some(sample) = first_suitable(samples, job, entry, &demand) else { continue };
             // Only a machine that the pool is unlikely to start could run these shards, which justifies one trial at
             // most.
             if !pool.samples.is_likely(sample) {
                 if !self.needs_trial {
-                    self.needs_trial = self.take_slots(id, part, 1) > 0;
+                    self.needs_trial = self.take_slots(id, entry, 1) > 0;
                 }
                 continue;
             }
             let per_machine = slots_per_machine(sample, &demand);
-            let mut parallelism = self.take_slots(id, part, count);
+            let mut parallelism = self.take_slots(id, entry, count);
             if parallelism == 0 {
                 break;
             }
             self.alone.add(per_machine, parallelism);
             // Deduct what the other pools' pending machines can run. The rest is this pool's shared need.
             for competitor in &mut self.competitors {
-                if let Some(sample) = first_suitable(&competitor.samples, job, part, &demand) {
+                if let Some(sample) = first_suitable(&competitor.samples, job, entry, &demand) {
                     let per_machine = slots_per_machine(sample, &demand);
                     let covered = parallelism.min(competitor.spare * per_machine);
                     competitor.spare -= covered / per_machine;
@@ -245,52 +253,65 @@ impl Count<'_> {
 
     /// Returns how many of `count` waiting shards may run in parallel, in millionths, and deducts that from what their
     /// job and their project are still allowed.
-    fn take_slots(&mut self, id: JobId, part: Part, count: u64) -> u64 {
+    fn take_slots(&mut self, id: JobId, entry: QueueEntry, count: u64) -> u64 {
         let world = self.world;
-        let job_allowance = self.job_slots.entry(id).or_insert_with(|| {
+        let job_slots_left = self.job_slots.entry(id).or_insert_with(|| {
             let allowed = startable_count(world, id).saturating_mul(WHOLE);
             allowed.min(worthwhile_slots(world, id, self.worthwhile_ms, self.now))
         });
-        let mut slots = (count * WHOLE).min(*job_allowance);
+        let mut slots = (count * WHOLE).min(*job_slots_left);
         // Only first attempts are limited by the project's quota of running shards. Retries already count towards it.
-        if part == Part::Untouched {
+        if entry == QueueEntry::Untouched {
             let project = world.jobs[id].project();
             let allowed = || startable_shards(world, project).saturating_mul(WHOLE);
-            let project_allowance = self.project_slots.entry(project).or_insert_with(allowed);
-            slots = slots.min(*project_allowance);
-            *project_allowance -= slots;
+            let project_slots_left = self.project_slots.entry(project).or_insert_with(allowed);
+            slots = slots.min(*project_slots_left);
+            *project_slots_left -= slots;
         }
-        *job_allowance -= slots;
+        *job_slots_left -= slots;
         slots
     }
 }
 
-/// Returns the shards of a part that fit into `room`, as the first and the number of each group with equal needs.
-fn alike_shards(job: &Job, work: &JobWork, part: Part, room: &Room) -> impl Iterator<Item = (ShardIndex, u64)> {
-    let first_run = if part == Part::Untouched { work.untouched().first_fitting(0, room) } else { None };
-    let runs =
-        core::iter::successors(first_run, move |run| work.untouched().first_fitting(run.last.checked_add(1)?, room));
+/// Returns the shards of a queue entry that fit into `free_capacity`, as the first and the number of each group with
+/// equal needs.
+fn alike_shards(
+    job: &Job,
+    work: &JobWork,
+    entry: QueueEntry,
+    free_capacity: &FreeCapacity,
+) -> impl Iterator<Item = (ShardIndex, u64)> {
+    let first_run =
+        if entry == QueueEntry::Untouched { work.untouched().first_fitting(0, free_capacity) } else { None };
+    let runs = core::iter::successors(first_run, move |run| {
+        work.untouched().first_fitting(run.last.checked_add(1)?, free_capacity)
+    });
     let untouched = runs.map(move |run| {
         let stage = job.stage_of(run.first).expect("queued shards are planned");
         (run.first, run.count().min(stage.needs.alike_count(stage.local(run.first))))
     });
-    untouched.chain(work.retries(part, Position::default(), room).map(|(_, shard)| (shard, 1)))
+    untouched.chain(work.retries(entry, ShardPosition::default(), free_capacity).map(|(_, shard)| (shard, 1)))
 }
 
 /// Returns whether a machine meets the conditions of a queue entry that are not part of its demand, such as a minimum
 /// lifetime.
-fn suits(sample: &Sample, job: &Job, part: Part) -> bool {
-    let stays = match part {
-        Part::Retries { stay_min, .. } => sample.stays_for(stay_min),
-        Part::Untouched => true,
+fn suits(sample: &Sample, job: &Job, entry: QueueEntry) -> bool {
+    let stays = match entry {
+        QueueEntry::Retries { stay_min, .. } => sample.stays_for(stay_min),
+        QueueEntry::Untouched => true,
     };
     stays && (sample.is_assumed || job.builds().iter().all(|build| sample.capabilities.software.contains(build)))
 }
 
 /// Returns the first machine that can run a shard.
-fn first_suitable<'s>(samples: &'s [Cow<'_, Sample>], job: &Job, part: Part, demand: &Demand) -> Option<&'s Sample> {
+fn first_suitable<'s>(
+    samples: &'s [Cow<'_, Sample>],
+    job: &Job,
+    entry: QueueEntry,
+    demand: &Demand,
+) -> Option<&'s Sample> {
     let size = demand.resources();
-    samples.iter().map(|sample| &**sample).find(|sample| sample.capacity().covers(size) && suits(sample, job, part))
+    samples.iter().map(|sample| &**sample).find(|sample| sample.capacity().covers(size) && suits(sample, job, entry))
 }
 
 /// Returns how many shards a suitable machine runs at a time.
@@ -318,7 +339,7 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
             // Count at most one busy lease per CPU of the agent. Any others were sent ahead, and are not running yet.
             let agent_busy_count = busy_by_agent.entry(agent).or_default();
             *agent_busy_count =
-                (*agent_busy_count + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cpus.into());
+                (*agent_busy_count + grant.shards.count()).min(world.scheduler.fleet()[agent].capacity.cpus.into());
         }
     }
     let busy_count: u64 = busy_by_agent.values().sum();

@@ -11,7 +11,7 @@ use crate::jobs::{AddedStage, Addition, AdditionSummary, Job, Stage, patched_spe
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::blobs;
 use crate::rules::base::jobs::unfinished_job;
-use crate::rules::base::obstacle::{check_schedulable, too_large_task};
+use crate::rules::base::unmet_requirement::{check_schedulable, too_large_task};
 use crate::world::{RetiredChange, World};
 use alloc::format;
 use alloc::sync::Arc;
@@ -176,6 +176,6 @@ pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adap
     // The stage leaves the state once its tasks have finished, so a record of the addition goes to disk.
     world.batch.retired_changes.push(RetiredChange::AddAddition(Arc::new(record)));
     world.jobs.add_tasks(e.job, stage, summary);
-    blobs::hold_inputs(world, e.job, &e.inputs);
+    blobs::reference_inputs(world, e.job, &e.inputs);
     world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[tasks], world.batch.index);
 }

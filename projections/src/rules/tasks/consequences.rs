@@ -142,6 +142,19 @@ pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 
+/// Records that a task's votes differ and that none of them stands. `votes` are sorted by their support, most first.
+fn record_undecided(world: &mut World, job: JobId, votes: &[ReportedOutcome]) {
+    world.jobs.update_verification(job, |verification| verification.counts.disputed += 1);
+    // The program is erratic, so the job's earlier majorities were chance, and prove nothing against their losers.
+    world.scheduler.fleet_mut().clear_outvoted_by(job);
+    let support_for = |vote: &ReportedOutcome| votes.iter().filter(|other| other.kind == vote.kind).count();
+    for vote in votes.iter().filter(|vote| vote.is_success()) {
+        let is_outnumbered = support_for(vote) < support_for(&votes[0]);
+        let outcome = if is_outnumbered { LastCheck::Outnumbered } else { LastCheck::Disputed };
+        set_last_check(world, job, vote.agent(), outcome);
+    }
+}
+
 /// Records what the comparison of a verified task has found, and deals with the agents that it has outvoted.
 ///
 /// `is_disputed` says that the task's votes, which are its agents' results, were not all the same.
@@ -169,16 +182,7 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: boo
     let results = Vec::from_iter(votes.iter().filter_map(|vote| describe(world, e, vote)));
     world.jobs.add_dispute(e.job, Dispute { task: e.task, results: results.clone() });
     if is_undecided {
-        // The program is erratic, so its earlier majorities were chance.
-        world.jobs.update_verification(e.job, |verification| verification.counts.disputed += 1);
-        world.scheduler.workers_mut().clear_outvoted_by(e.job);
-        // The votes are sorted by the size of their group, so `votes[0]` has the most support.
-        let support_for = |vote: &ReportedOutcome| votes.iter().filter(|other| other.kind == vote.kind).count();
-        for vote in votes.iter().filter(|vote| vote.is_success()) {
-            let is_outnumbered = support_for(vote) < support_for(&votes[0]);
-            let outcome = if is_outnumbered { LastCheck::Outnumbered } else { LastCheck::Disputed };
-            set_last_check(world, e.job, vote.agent(), outcome);
-        }
+        record_undecided(world, e.job, &votes);
     }
     for loser in results.iter().filter(|result| result.is_outvoted) {
         world.jobs.set_excluded(e.job, loser.agent, true);
@@ -239,15 +243,15 @@ fn blame(world: &mut World, id: JobId, agent: AgentId, have_others_succeeded: bo
     if have_others_succeeded && let Some(program) = job.program() {
         world.verification.mark_results(project, agent, program, world.batch.index);
     }
-    let workers = world.scheduler.workers();
+    let fleet = world.scheduler.fleet();
     let is_erratic = job.task_verification().is_some_and(|verification| verification.counts.disputed > 0);
     let restricted =
-        workers.outvoted_of(project).filter(|other| *other != agent && world.agents[*other].session.is_some());
+        fleet.outvoted_of(project).filter(|other| *other != agent && world.agents[*other].session.is_some());
     let restricted_count = restricted.count() + 1;
     // Count the unrestricted agents only as far as needed to know that they are as many as the restricted ones.
-    let remaining = peers(world, id, agent).filter(|other| workers.outvoted_in(project, *other).is_none());
+    let remaining = peers(world, id, agent).filter(|other| fleet.outvoted_in(project, *other).is_none());
     let remaining_count = remaining.take(restricted_count).count();
     if !is_erratic && remaining_count == restricted_count {
-        world.scheduler.workers_mut().set_outvoted(project, agent, id);
+        world.scheduler.fleet_mut().set_outvoted(project, agent, id);
     }
 }

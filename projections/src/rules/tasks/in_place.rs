@@ -71,7 +71,7 @@ pub fn cluster_recovered(world: &mut World) {
 
 /// Identifies an agent's machine. A pool starts one agent after another on the same broken host.
 fn machine_of(world: &World, agent: AgentId) -> String {
-    let is_pooled = world.scheduler.workers()[agent].is_pooled;
+    let is_pooled = world.scheduler.fleet()[agent].is_pooled;
     if is_pooled { world.agents[agent].capabilities.host.clone() } else { agent.to_string() }
 }
 
@@ -95,10 +95,10 @@ pub fn objection(
 ) -> Option<Objection> {
     let job = &world.jobs[id];
     let user = job.in_place()?.user;
-    let worker = &world.scheduler.workers()[agent];
-    let lifetime_ms = if worker.is_pooled { worker.lifetime.unwrap_or_default().0 } else { 0 };
+    let record = &world.scheduler.fleet()[agent];
+    let lifetime_ms = if record.is_pooled { record.lifetime.unwrap_or_default().0 } else { 0 };
     let stay_min = job.time_limit(task)?.min(DurationMs(lifetime_ms / 100 * LIFETIME_PERCENT));
-    if !worker.stays_for(stay_min, world.elapsed()) {
+    if !record.stays_for(stay_min, world.elapsed()) {
         return Some(Objection::LeavesTooSoon);
     }
 

@@ -84,8 +84,8 @@ pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: Lease
     // Ignore a lease without a reservation. Its task was sent ahead and may never have started, so its age says nothing
     // about how long the task runs.
     let grant = world.scheduler.leases().find(agent, lease).filter(|grant| grant.reserved != Resources::NONE);
-    let worker = &world.scheduler.workers()[agent];
-    if let Some(needed) = grant.and_then(|grant| worker.stay_needed_after(grant.assigned_at.elapsed, world.elapsed()))
+    let record = &world.scheduler.fleet()[agent];
+    if let Some(needed) = grant.and_then(|grant| record.stay_needed_after(grant.assigned_at.elapsed, world.elapsed()))
         && world.scheduler.work(lease.job).is_some_and(|work| work.is_under_way(lease.shard))
     {
         amend_history(world, lease.job, lease.shard, |history| history.stay_min = history.stay_min.max(needed));
@@ -209,15 +209,15 @@ pub fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     else {
         return false;
     };
-    let workers = world.scheduler.workers();
+    let fleet = world.scheduler.fleet();
     let demand = work.demand(&world.jobs[lease.job], lease.shard);
     let history = work.history(lease.shard);
     attempt.record.reason == RequeueReason::Revoked
         && !attempt.is_batch
         && work.wait(lease.shard).is_some()
         && history.last_attempt == lease.attempt
-        && history.setbacks.lost.contains(&(agent, lease.attempt))
+        && history.failed_attempts.lost.contains(&(agent, lease.attempt))
         && world.agents[agent].session.is_some()
-        && workers.meets(agent, &demand)
-        && workers[agent].can_take_back(&demand, attempt.gpus)
+        && fleet.meets(agent, &demand)
+        && fleet[agent].can_take_back(&demand, attempt.gpus)
 }

@@ -11,10 +11,10 @@ use forge_event::{Failure, JobId, JobSubmitted, StagePlanned};
 
 /// Checks that a job's tasks can be compared between two machines, and that there are two.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn TaskAdapter) -> Admitted {
-    let obstacle =
+    let unmet_requirement =
         if e.is_open { Some("tasks that are added while it runs") } else { adapter.unrepeatable_option(&e.spec) };
-    if let Some(obstacle) = obstacle {
-        let detail = format!("a job with {obstacle} cannot be verified; leave out one or the other");
+    if let Some(unmet_requirement) = unmet_requirement {
+        let detail = format!("a job with {unmet_requirement} cannot be verified; leave out one or the other");
         return Err(Rejection::out_of_range("/verify", detail));
     }
     if e.allow_wait {

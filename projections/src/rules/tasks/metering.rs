@@ -40,6 +40,23 @@ fn paid_until(world: &World, agent: AgentId) -> Deadline {
     world.agents[agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since)
 }
 
+/// Charges a job's fair share for the time by which the tasks of `end` have run longer than is typical.
+///
+/// At their assignment, the job was charged for tasks of typical length. `cpu_ms` is what they really took together.
+fn charge_excess_to_fair_share(world: &mut World, end: LeaseEnd<'_>, cpu_ms: u64) {
+    let LeaseEnd { agent, job: id, shards, .. } = end;
+    let job = &world.jobs[id];
+    let price = world.ledger.price_of(job).expect("an admitted job has a price");
+    let demand = job.demand(shards.0[0].first);
+    let charge_per_cpu = price.of_cpu_ms(cpu_ms.into()) / u128::from(demand.resources().cpus);
+    let charged_at_assignment = u128::from(shards.count()) * u128::from(world.ledger.typical_charge(job));
+    let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
+    if job.ended.is_none() && excess > 0 {
+        let weight = u128::from(world.scheduler.fleet()[agent].cpus_blocked_by(&demand));
+        world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
+    }
+}
+
 /// Notes that leases which are about to end have to be paid for in this batch, and returns their run times, capped at
 /// what is possible.
 ///
@@ -64,7 +81,7 @@ fn bill(
     }
     // Cap the CPU time at what the agent's CPUs can have delivered, and the time of its GPUs in proportion.
     let now = world.clocks();
-    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, reported_cpu_ms, now);
+    let cpu_ms = world.scheduler.fleet_mut().take_cpu_time(agent, reported_cpu_ms, now);
     let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(reported_cpu_ms.max(1));
     let price = world.ledger.price_of(job).expect("an admitted job has a price");
     // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their
@@ -89,15 +106,7 @@ fn bill(
     let cpu_ns = (u128::from(cpu_ms) + build_ms) * 1_000_000;
     world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
 
-    // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
-    let demand = job.demand(shards.0[0].first);
-    let charge_per_cpu = price.of_cpu_ms(cpu_ms.into()) / u128::from(demand.resources().cpus);
-    let charged_at_assignment = u128::from(count) * u128::from(world.ledger.typical_charge(job));
-    let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
-    if job.ended.is_none() && excess > 0 {
-        let weight = u128::from(world.scheduler.workers()[agent].cpus_blocked_by(&demand));
-        world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
-    }
+    charge_excess_to_fair_share(world, end, cpu_ms);
     times
 }
 
@@ -113,7 +122,7 @@ pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOu
 
     // On a remote agent, the time for which a lease has lasted beyond its task's run time is overhead. That is not so
     // for a prefetched lease, which has also waited in the agent's queue.
-    let link = world.scheduler.workers()[end.agent].link;
+    let link = world.scheduler.fleet()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
     let lease_age = match grant {

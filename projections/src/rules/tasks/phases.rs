@@ -11,7 +11,7 @@ use crate::scheduler::Observed;
 use crate::world::World;
 use forge_event::{AgentId, AttemptStatus, AttemptsObserved, DurationMs, LeaseId, Phase, Timestamp, limits};
 
-/// How often the progress of a long transfer is recorded, each time with a new allowance for its phase.
+/// How often the progress of a long transfer is recorded, each time with a new timeout for its phase.
 const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);
 /// A build is paid for, so reports of progress extend it only until it has lasted this long.
 const BUILD_TIME_MAX: DurationMs = DurationMs(3 * 3_600_000);

@@ -13,7 +13,7 @@ use forge_event::{Class, LeaseId, ResultAccepted};
 /// Returns whether a result has the values of more tasks than its lease covers.
 ///
 /// If results are compared, failures count too. The hub has hashed the result as a whole, so it could not check the
-/// digest of a part that is left after cutting off another.
+/// digest of a queue entry that is left after cutting off another.
 pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
     let LeaseId { job, shard, .. } = result.lease;
     let (Some(work), Some(inline)) = (world.scheduler.work(job), &result.inline) else { return false };

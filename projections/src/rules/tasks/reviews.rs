@@ -27,10 +27,13 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
     if reports.is_empty() || world.is_unlimited(project) {
         return;
     }
-    // `copy_ran` is the shortest time, other than 0, that one of the agreeing agents has taken.
-    let copies = reports.iter().filter(|report| report.is_vote() && agreeing.contains(&report.agent()));
-    let Some(copy_ran) = copies.map(|report| report.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
-    let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
+    // `verifier_ran` is the shortest time, other than 0, that one of the agreeing agents has taken.
+    let agreeing_reports = reports.iter().filter(|report| report.is_vote() && agreeing.contains(&report.agent()));
+    let Some(verifier_ran) = agreeing_reports.map(|report| report.ran).chain([ran]).filter(|ran| ran.0 > 0).min()
+    else {
+        return;
+    };
+    let plausible_ms_max = verifier_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
     // One agent's word must not freeze the pay of another.
     let is_corroborated = |agent| {
         let record = world.scheduler.track_records().get(task.job, agent);
@@ -39,7 +42,7 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
     };
     for report in reports.iter().filter(|report| report.ran.0 > plausible_ms_max && is_corroborated(report.agent())) {
         let amount = world.ledger.holdback().held(report.agent()).remove(&project).unwrap_or_default();
-        let review = Review { amount, task, ran: report.ran, copy_ran };
+        let review = Review { amount, task, ran: report.ran, verifier_ran };
         world.ledger.holdback_mut().open_review(report.agent(), project, review);
     }
 }

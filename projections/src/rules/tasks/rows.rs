@@ -162,19 +162,26 @@ impl Finished {
             TaskVerdict::OutOfMemory if Self::with_more_memory(world, lease).is_some() => RequeueReason::OutOfMemory,
             TaskVerdict::OutOfMemory | TaskVerdict::Failed => RequeueReason::TaskFailed,
         };
-        let work = world.scheduler.work(lease.job)?;
-        // Some reasons have a limit. A task that has a vote gets no more retries, because it is being checked instead.
-        let is_allowed = match reason.ending().limit {
-            limit @ AttemptLimit::Retries => {
+        if Self::may_run_again(world, lease, reason) { Some(reason) } else { None }
+    }
+
+    /// Returns whether a task is within the limit that applies to reruns for this `reason`.
+    fn may_run_again(world: &World, lease: LeaseId, reason: RequeueReason) -> bool {
+        let job = &world.jobs[lease.job];
+        let Some(work) = world.scheduler.work(lease.job) else { return false };
+        let is_within_limit = match reason.ending().limit {
+            AttemptLimit::Retries => {
                 let history = work.history(lease.shard);
-                history.count(limit) < world.jobs[lease.job].tasks()?.policy.retries && !history.reports.has_votes()
+                let retries_max = job.tasks().map_or(0, |tasks| tasks.policy.retries);
+                // A task that has a vote gets no more retries, because it is being checked instead.
+                history.count(AttemptLimit::Retries) < retries_max && !history.reports.has_votes()
             }
             // A task with no time left is not resumed. An honest agent would have reported a timeout instead of a
             // checkpoint.
-            AttemptLimit::TimeLimit => work.time_left(&world.jobs[lease.job], lease.shard) > Some(DurationMs(0)),
+            AttemptLimit::TimeLimit => work.time_left(job, lease.shard) > Some(DurationMs(0)),
             _ => true,
         };
-        if is_allowed && lease.attempt < LAST_ATTEMPT { Some(reason) } else { None }
+        is_within_limit && lease.attempt < LAST_ATTEMPT
     }
 
     /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
@@ -208,7 +215,7 @@ impl Finished {
     fn raise_memory(world: &mut World, agent: AgentId, lease: LeaseId) {
         let LeaseId { job, shard: task, .. } = lease;
         let Some(raised) = Self::with_more_memory(world, lease) else { return };
-        let is_large = |id: AgentId| world.scheduler.workers()[id].capacity.covers(raised);
+        let is_large = |id: AgentId| world.scheduler.fleet()[id].capacity.covers(raised);
         let others = Vec::from_iter(candidates(world, job, task).filter(|other| *other != agent));
         let is_only_large = is_large(agent) && !others.is_empty() && !others.into_iter().any(is_large);
         let reports = world.scheduler.history(job, task).reports.including_excused();
@@ -344,7 +351,7 @@ fn confirm(world: &mut World, row: &mut TaskRow, agreeing: &[AgentId]) {
     row.confirmed_by = agreeing.iter().copied().filter(|agent| *agent != row.agent).collect();
     if row.has_succeeded {
         for agent in agreeing {
-            world.scheduler.workers_mut().count_agreement(world.jobs[row.job].project(), *agent);
+            world.scheduler.fleet_mut().count_agreement(world.jobs[row.job].project(), *agent);
         }
     }
 }

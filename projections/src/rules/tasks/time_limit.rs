@@ -38,7 +38,7 @@ pub fn extend_leases(world: &mut World, id: JobId, limit: DurationMs) {
     // This is the current time on the lease clock, which pauses during outages of the hub.
     let now = world.cluster.deadline(world.at);
     for (agent, assigned, extra) in Vec::from_iter(extensions) {
-        world.scheduler.extend_allowance(agent, assigned, extra, now);
+        world.scheduler.extend_timeout(agent, assigned, extra, now);
     }
 }
 

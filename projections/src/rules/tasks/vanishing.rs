@@ -13,7 +13,7 @@ use forge_event::{AgentId, AgentJoined, JobId, LeaseId, RequeueReason, ShardInde
 pub fn count_if_vanished(world: &mut World, e: &ShardRequeued, agent: AgentId) {
     if e.reason == RequeueReason::Revoked && world.agents[agent].lost.is_some_and(|lost| lost.is_unannounced) {
         for task in e.shards.iter() {
-            amend_history(world, e.job, task, |history| history.setbacks.vanished_count += 1);
+            amend_history(world, e.job, task, |history| history.failed_attempts.vanished_count += 1);
         }
     }
 }
@@ -21,16 +21,16 @@ pub fn count_if_vanished(world: &mut World, e: &ShardRequeued, agent: AgentId) {
 /// Restarts that count for the lost tasks that an agent still has when it joins, because only its network had failed.
 pub fn survived(world: &mut World, e: &AgentJoined) {
     for &LeaseId { job, shard, attempt } in &e.held {
-        if world.scheduler.history(job, shard).setbacks.lost.contains(&(e.agent, attempt)) {
+        if world.scheduler.history(job, shard).failed_attempts.lost.contains(&(e.agent, attempt)) {
             world.working_on(job);
-            amend_history(world, job, shard, |history| history.setbacks.vanished_count = 0);
+            amend_history(world, job, shard, |history| history.failed_attempts.vanished_count = 0);
         }
     }
 }
 
 /// Returns whether a task is taken to kill its machines. As with crashes, one provider among several is no proof.
 pub fn kills_its_machines(world: &World, job: JobId, task: ShardIndex) -> bool {
-    let setbacks = &world.scheduler.history(job, task).setbacks;
-    let agents = Vec::from_iter(setbacks.lost.iter().map(|(agent, _)| *agent));
-    setbacks.have_too_many_vanished() && uncorroborated(world, job, task, &agents).is_none()
+    let failed_attempts = &world.scheduler.history(job, task).failed_attempts;
+    let agents = Vec::from_iter(failed_attempts.lost.iter().map(|(agent, _)| *agent));
+    failed_attempts.have_too_many_vanished() && uncorroborated(world, job, task, &agents).is_none()
 }

@@ -117,7 +117,7 @@ fn can_ask_again(
     let abstention_count = history.reports.iter().filter(|report| !report.is_vote()).count();
     let is_exhausted = vote_groups.iter().flatten().count() >= job.agreeing_min() + EXTRA_VOTES_MAX
         || abstention_count >= ABSTENTIONS_MAX
-        || history.setbacks.have_too_many_vanished()
+        || history.failed_attempts.have_too_many_vanished()
         || history.last_attempt >= LAST_ATTEMPT;
     if is_exhausted {
         return false;
@@ -133,7 +133,7 @@ fn can_ask_again(
         world.pools_for(&demand).any(|pool| pool.is_live() && verifiers::welcomes(world, id, task, pool.provider));
     let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return false };
     let has_checked_nothing = counts.confirmed + counts.empty + counts.disputed == 0;
-    let was_refused = !history.setbacks.crashed.is_empty()
+    let was_refused = !history.failed_attempts.crashed.is_empty()
         || history.reports.iter().any(|report| verifiers::has_given_up(job, report));
     vote_groups.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
 }

@@ -54,7 +54,7 @@ pub fn choose_independence(world: &mut World, id: JobId) {
     let mut providers = BTreeSet::from_iter(world.agents_for(demand).map(|agent| world.agents[agent].provider));
     providers.extend(world.pools_for(demand).map(|pool| pool.provider));
     if providers.is_empty() {
-        providers.extend(world.scheduler.workers().allowed_providers(job.project()));
+        providers.extend(world.scheduler.fleet().allowed_providers(job.project()));
     }
     if providers.len() == 1 && !job.is_critical() {
         world.jobs.update_verification(id, |verification| verification.independence = Independence::Machine);
@@ -74,7 +74,7 @@ pub fn has_quorum(world: &World, job: &Job, mut agents: impl Iterator<Item = Age
 pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> bool {
     job.is_critical()
         || world.verification.trust()[agent].is_suspect()
-        || world.scheduler.workers().outvoted_in(job.project(), agent).is_some()
+        || world.scheduler.fleet().outvoted_in(job.project(), agent).is_some()
 }
 
 /// Returns the votes about a task, grouped by their result and with the largest groups first. Those of agents that
@@ -115,7 +115,7 @@ pub(super) fn has_given_up(job: &Job, report: &ReportedOutcome) -> bool {
     !report.is_vote() && report.attempt_count >= requests_max
 }
 
-/// Returns a test of whether an agent that meets a task's demand could give an opinion that counts.
+/// Returns a test of whether an agent that meets a task's demand could cast a vote that counts.
 ///
 /// Any agent will do while the task has no votes.
 fn can_verify(world: &World, job: JobId, task: ShardIndex) -> impl Fn(AgentId) -> bool {
@@ -133,7 +133,7 @@ fn can_verify(world: &World, job: JobId, task: ShardIndex) -> impl Fn(AgentId) -
 /// which the task stops waiting for it.
 pub fn available(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     let job = &world.jobs[id];
-    let workers = world.scheduler.workers();
+    let fleet = world.scheduler.fleet();
     let work = world.scheduler.work(id).expect("the job is unfinished and admitted");
     let demand = work.demand(job, task);
     let can_verify = can_verify(world, id, task);
@@ -144,13 +144,13 @@ pub fn available(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<It
             return availability(world, id, agent);
         }
         // A failure is not worth a long wait, so an absent agent counts only while it still holds leases.
-        let is_reconnecting = record.session.is_none() && workers[agent].leases > 0;
+        let is_reconnecting = record.session.is_none() && fleet[agent].leases > 0;
         (record.accepts_work() || is_reconnecting).then_some((agent, None))
     });
     present.filter(move |&(agent, _)| {
         can_verify(agent)
-            && workers.meets(agent, &demand)
-            && workers[agent].stays_for(work.history(task).stay_min, world.elapsed())
+            && fleet.meets(agent, &demand)
+            && fleet[agent].stays_for(work.history(task).stay_min, world.elapsed())
             && may_crash_test(agent)
     })
 }
@@ -166,8 +166,8 @@ pub(super) fn cpu_class(world: &World, agent: AgentId) -> &str {
 /// confirm a result. A class without a verifier is left out, so that a rare class cannot avoid a check.
 fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<&'w str> {
     let job = &world.jobs[id];
-    let workers = world.scheduler.workers();
-    let known = BTreeSet::from_iter(workers.classes().map(|class| class.cpu_class.as_str()));
+    let fleet = world.scheduler.fleet();
+    let known = BTreeSet::from_iter(fleet.classes().map(|class| class.cpu_class.as_str()));
     if known.len() < 2 {
         return Vec::new();
     }
@@ -177,7 +177,7 @@ fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), deman
     } else {
         for class in known {
             let alike = world.agents.connected().filter(|agent| cpu_class(world, *agent) == class);
-            let able = alike.filter(|agent| world.agents[*agent].accepts_work() && workers.meets(*agent, demand));
+            let able = alike.filter(|agent| world.agents[*agent].accepts_work() && fleet.meets(*agent, demand));
             if has_quorum(world, job, able) {
                 classes.push(class);
             }
@@ -240,8 +240,8 @@ impl Rank {
         };
         Rank {
             has_tried: reports.of(agent).is_some()
-                || history.setbacks.failed_by.contains(&agent)
-                || history.setbacks.stallers().any(|staller| staller == agent),
+                || history.failed_attempts.failed_by.contains(&agent)
+                || history.failed_attempts.stallers().any(|staller| staller == agent),
             has_voter_tried: reports.iter().any(|report| voter_of(report.agent()) == voter_of(agent)),
             health,
         }
@@ -275,7 +275,7 @@ pub fn objections(
     // An agent with too many reports that await a verdict gets no new tasks, unless the job is unverified and has no
     // other agent.
     let is_at_limit = move |agent| {
-        let limit = UNSETTLED_PER_CPU_MAX * world.scheduler.workers()[agent].capacity.cpus as usize;
+        let limit = UNSETTLED_PER_CPU_MAX * world.scheduler.fleet()[agent].capacity.cpus as usize;
         world.scheduler.track_records().unsettled(id, agent).len() >= limit
             && (is_verified || candidates(world, id, task).any(|other| other != agent))
     };

@@ -5,23 +5,29 @@
 //! advances that time by the work times `STRIDE`, divided by a weight: the project's own, 1 for a user, and 2 to the
 //! power of the priority for a job.
 
-use super::{Part, Passed, Progress, Queue, Room, STRIDE, Search, Shape};
+use super::{FreeCapacity, Passed, Progress, Queue, QueueEntry, RequirementClass, STRIDE, Search};
 use forge_event::JobId;
 
 impl Queue {
     /// Returns whether a job's next shards are untouched, and may start.
     pub fn has_untouched_next(&self, job: JobId) -> bool {
         let member = self.jobs.get(&job).filter(|member| !self.is_throttled(member.project));
-        member.and_then(|member| member.entries.first()).is_some_and(|entry| entry.part == Part::Untouched)
+        member.and_then(|member| member.entries.first()).is_some_and(|waiting| waiting.entry == QueueEntry::Untouched)
     }
 
-    /// Returns the jobs of one shape that are first in line within a job's project, and among its owner's jobs.
-    pub fn first_siblings(&self, job: JobId, shape: Shape, room: &Room) -> [Option<JobId>; 2] {
+    /// Returns the jobs of one requirement class that are first in line within a job's project, and among its owner's
+    /// jobs.
+    pub fn first_siblings(
+        &self,
+        job: JobId,
+        requirement_class: RequirementClass,
+        free_capacity: &FreeCapacity,
+    ) -> [Option<JobId>; 2] {
         let member = self.jobs.get(&job).expect("the job is admitted");
-        let search = Search { shape, room, passed: &Passed::default(), progress: &Progress::ALL };
+        let search = Search { requirement_class, free_capacity, passed: &Passed::default(), progress: &Progress::ALL };
         let of_project = self.first_of_project(&search, member.project);
         let of_owner = self.first_of_owner(&search, member.project, member.owner);
-        [of_project, of_owner].map(|place| place.map(|place| place.job))
+        [of_project, of_owner].map(|position| position.map(|position| position.job))
     }
 
     /// Returns by how much work, in micro-credits, a job is ahead of a competitor at the level at which they compete.

@@ -1,7 +1,7 @@
 //! Questions about a job's shards. Nothing here changes a state.
 //!
-//! An *untouched* shard has had no attempt, and a *retry* is a requeued shard that is ready for its next one. A *part*
-//! is a group of waiting shards that is one entry in the queue: the job's untouched shards, or retries with the same
+//! An *untouched* shard has had no attempt, and a *retry* is a requeued shard that is ready for its next one. A *queue
+//! entry* is a group of waiting shards: the job's untouched shards, or retries with the same
 //! requirements. The *index* is `JobWork::waiting`. It sorts the shards that have to run again by what they are waiting
 //! for: first a requeue, then the end of a backoff, and then an agent.
 
@@ -9,7 +9,7 @@ use super::{Awaited, JobWork, Race, Rerun, ShardState, Untouched, Wait};
 use crate::collections::ShardSet;
 use crate::demand::Demand;
 use crate::jobs::Job;
-use crate::scheduler::queue::{Part, Room, Smallest};
+use crate::scheduler::queue::{FreeCapacity, QueueEntry, Smallest};
 use alloc::borrow::Cow;
 use core::ops::RangeInclusive;
 use forge_event::{AttemptNumber, Digest, DurationMs, Elapsed, Resources, Run, ShardIndex};
@@ -19,8 +19,8 @@ const REQUEUED_SHARDS_MAX: u64 = 16_384;
 /// Maximum number of agents that take part in a race, whether together or one after another.
 const RACING_AGENTS_MAX: usize = 3;
 
-/// A shard's position within its part of the job: the time at which it became ready if it is a retry, and its index.
-pub(crate) type Position = (Elapsed, ShardIndex);
+/// A shard's position within its queue entry: the time at which it became ready if it is a retry, and its index.
+pub(crate) type ShardPosition = (Elapsed, ShardIndex);
 
 impl JobWork {
     /// Returns whether a shard has an accepted result or needs none.
@@ -29,7 +29,8 @@ impl JobWork {
             || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Pending(_)))
     }
 
-    /// Returns whether a shard has had an attempt, and is still waiting for a result. A spot check can end in any state.
+    /// Returns whether a shard has had an attempt, and is still waiting for a result. A spot check can end in any
+    /// state.
     pub(crate) fn is_under_way(&self, shard: ShardIndex) -> bool {
         !self.is_accepted(shard) && *self.state(shard) != ShardState::Untouched
     }
@@ -130,35 +131,41 @@ impl JobWork {
         }
     }
 
-    /// Returns the parts of the job that are waiting for an agent, in ascending order, each with its first shard.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (Part, ShardIndex)> {
-        // In the index, shards that wait for a time come first, followed by those of each part. Seeking past the
-        // largest possible key of one part therefore finds the first shard of the next.
-        let part_after = |awaited| match self.waiting.range_from(&(awaited, ShardIndex::MAX)).next()? {
-            ((Awaited::Agent(part, _), shard), _) => Some((*part, *shard)),
+    /// Returns the job's queue entries, in ascending order, each with its first shard.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (QueueEntry, ShardIndex)> {
+        // In the index, shards that wait for a time come first, followed by those of each entry. Seeking past the
+        // largest possible key of one entry therefore finds the first shard of the next.
+        let entry_after = |awaited| match self.waiting.range_from(&(awaited, ShardIndex::MAX)).next()? {
+            ((Awaited::Agent(entry, _), shard), _) => Some((*entry, *shard)),
             _ => None,
         };
         let never = Elapsed(u64::MAX);
-        let first = part_after(Awaited::Time(never));
-        let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
+        let first = entry_after(Awaited::Time(never));
+        let retries = core::iter::successors(first, move |(entry, _)| entry_after(Awaited::Agent(*entry, never)));
         // A job with too many requeued shards starts no untouched ones, which bounds the number of its records.
         let untouched = if self.is_backlogged() { None } else { self.untouched.first() };
-        retries.chain(untouched.map(|first| (Part::Untouched, first)))
+        retries.chain(untouched.map(|first| (QueueEntry::Untouched, first)))
     }
 
-    /// Returns the retries of one part that fit into `room`, longest waiting first, starting at `from`.
-    pub(crate) fn retries(&self, part: Part, from: Position, room: &Room) -> impl Iterator<Item = Position> {
-        self.waiting.search(keys_of(part, from), |Smallest(size)| room.fits(*size)).map(|(key, _)| match *key {
+    /// Returns the retries of one entry that fit into `free_capacity`, longest waiting first, starting at `from`.
+    pub(crate) fn retries(
+        &self,
+        entry: QueueEntry,
+        from: ShardPosition,
+        free_capacity: &FreeCapacity,
+    ) -> impl Iterator<Item = ShardPosition> {
+        self.waiting.search(keys_of(entry, from), |Smallest(size)| free_capacity.fits(*size)).map(|(key, _)| match *key
+        {
             (Awaited::Agent(_, ready_at), shard) => (ready_at, shard),
             _ => unreachable!("the range has only queued shards"),
         })
     }
 
-    /// Returns the least amount of each resource that the next shard of a part can need.
-    pub(crate) fn smallest(&self, part: Part) -> Resources {
-        match part {
-            Part::Untouched => self.untouched.smallest(),
-            Part::Retries { .. } => Smallest::within(&self.waiting, keys_of(part, Position::default())),
+    /// Returns the least amount of each resource that the next shard of a queue entry can need.
+    pub(crate) fn smallest(&self, entry: QueueEntry) -> Resources {
+        match entry {
+            QueueEntry::Untouched => self.untouched.smallest(),
+            QueueEntry::Retries { .. } => Smallest::within(&self.waiting, keys_of(entry, ShardPosition::default())),
         }
     }
 
@@ -167,7 +174,7 @@ impl JobWork {
     }
 }
 
-/// Returns the index keys of a part's retries from a position on.
-fn keys_of(part: Part, (ready_at, shard): Position) -> RangeInclusive<(Awaited, ShardIndex)> {
-    (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Elapsed(u64::MAX)), ShardIndex::MAX)
+/// Returns the index keys of a queue entry's retries from a position on.
+fn keys_of(entry: QueueEntry, (ready_at, shard): ShardPosition) -> RangeInclusive<(Awaited, ShardIndex)> {
+    (Awaited::Agent(entry, ready_at), shard)..=(Awaited::Agent(entry, Elapsed(u64::MAX)), ShardIndex::MAX)
 }

@@ -25,7 +25,7 @@ pub fn check(world: &World) {
         let (Some(_), Some(hold)) = (job.tasks(), job.funding) else { continue };
         let grants = || world.scheduler.leases().of_job(id);
         for (agent, grant) in grants() {
-            let refusal = world.scheduler.workers().refusal(agent, &job.demand(0));
+            let refusal = world.scheduler.fleet().refusal(agent, &job.demand(0));
             assert!(
                 matches!(refusal, None | Some(Refusal::Quarantine | Refusal::Outvoted)),
                 "{agent} holds {grant:?} despite {refusal:?}"

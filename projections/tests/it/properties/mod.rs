@@ -362,7 +362,7 @@ impl Driver {
         }
         for (id, _) in world.agents.iter() {
             let live = world.scheduler.leases().of(id).iter().map(|grant| grant.shards.count()).sum::<u64>();
-            assert_eq!(u64::from(world.scheduler.workers()[id].leases), live, "lease count of {id}");
+            assert_eq!(u64::from(world.scheduler.fleet()[id].leases), live, "lease count of {id}");
             assert!(Explainer(world).agent(id, Audience::Operator).is_some());
         }
         for (id, _) in world.tenants.projects() {

@@ -144,7 +144,7 @@ fn uploads_of_an_attempt_are_forgotten_when_it_ends() {
     assert!(hub.leader.world.tenants.blobs().has_uploads(job));
     deliver(&mut hub, agent, job, Runs::span(0, 0));
     let blobs = hub.leader.world.tenants.blobs();
-    assert_eq!((blobs.has_uploads(job), blobs.is_held_by(project, &digest, job)), (false, true));
+    assert_eq!((blobs.has_uploads(job), blobs.is_referenced_by(project, &digest, job)), (false, true));
 }
 
 #[test]

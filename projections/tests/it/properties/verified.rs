@@ -14,7 +14,12 @@ use proptest::prelude::*;
 const DISHONEST_COUNT: usize = 2;
 const AGENT_COUNT: usize = 4;
 
-fn fleet(has_anchor: bool, cpus: u32) -> (Hub, ProjectId, [AgentId; AGENT_COUNT]) {
+struct Fleet {
+    has_anchor: bool,
+    cpus: u32,
+}
+
+fn fleet(Fleet { has_anchor, cpus }: Fleet) -> (Hub, ProjectId, [AgentId; AGENT_COUNT]) {
     let mut hub = Hub::new();
     let project = hub.project(1, None);
     hub.issue(project, 1_000_000_000_000);
@@ -43,8 +48,7 @@ fn result(task: ShardIndex, should_fail: bool, is_lie: bool) -> Vec<u8> {
 #[test]
 fn compared_result_with_a_surplus_failure_is_rejected() {
     for (reported_count, is_accepted) in [(1, true), (2, false)] {
-        let has_anchor = false;
-        let (mut hub, project, agents) = fleet(has_anchor, 1);
+        let (mut hub, project, agents) = fleet(Fleet { has_anchor: false, cpus: 1 });
         let submitted = JobSubmitted {
             adapter_version: fake::TASKS.version,
             spec: fake::task_spec(1, |_: &str| None),
@@ -74,7 +78,7 @@ proptest! {
         failing_task in 0..12u32,
         steps in proptest::collection::vec((0..AGENT_COUNT, 0..8u8), 0..40),
     ) {
-        let (mut hub, project, agents) = fleet(has_anchor, cpus);
+        let (mut hub, project, agents) = fleet(Fleet { has_anchor, cpus });
         let option = |name: &str| if stops_early && name == "max_failures" { Some(1) } else { None };
         let submitted = JobSubmitted {
             adapter_version: fake::TASKS.version,

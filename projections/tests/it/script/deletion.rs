@@ -69,7 +69,7 @@ impl Runner {
         let blobs = self.hub.follower.tenants.blobs();
         let lines = blobs.of_project_from(project, EventIndex(0)).map(|digest| {
             let blob = blobs.get(project, &digest).expect("a listed blob should exist");
-            let jobs = blobs.holders(project, &digest).map(|job| self.name_of(&job.to_string()));
+            let jobs = blobs.referrers(project, &digest).map(|job| self.name_of(&job.to_string()));
             let mut holders: Vec<String> = jobs.collect();
             if blob.is_uploaded {
                 holders.insert(0, "an upload".into());

@@ -168,7 +168,7 @@ impl Runner {
             }
             ["agent", name] => {
                 let id = self.agents[name];
-                let worker = &world.scheduler.workers()[id];
+                let worker = &world.scheduler.fleet()[id];
                 let chain = &world.aggregation.chains()[id];
                 format!(
                     "{name} {:?}: session {}, {} of {} leases, {} of {} results signed",

@@ -9,14 +9,14 @@ use forge_event::JobId;
 const PERMILLE: u32 = 100;
 
 #[derive(Debug)]
-struct Worker {
+struct SimulatedAgent {
     kind: Kind,
     provider: usize,
     results: u64,
 }
 
 struct Duplication {
-    workers: Vec<Worker>,
+    workers: Vec<SimulatedAgent>,
     providers: usize,
     adversary: Adversary,
     rng: SimRng,
@@ -29,7 +29,7 @@ pub fn run_with_duplication(scenario: Scenario) -> Outcome {
     let kind = |number| if number < bad_count { scenario.bad } else { Kind::Honest };
     // A provider is identified by the index of its first agent.
     let provider = |number: usize| number - number % scenario.agents_per_provider(kind(number));
-    let worker = |number| Worker { kind: kind(number), provider: provider(number), results: 0 };
+    let worker = |number| SimulatedAgent { kind: kind(number), provider: provider(number), results: 0 };
     let mut simulation = Duplication {
         workers: (0..scenario.agents).map(worker).collect(),
         providers: scenario.agents,
@@ -96,7 +96,7 @@ impl Duplication {
     /// Replaces an agent with a new, honest one.
     fn remove(&mut self, number: usize) {
         self.providers += 1;
-        let newcomer = Worker { kind: Kind::Honest, provider: self.providers, results: 0 };
+        let newcomer = SimulatedAgent { kind: Kind::Honest, provider: self.providers, results: 0 };
         let removed = std::mem::replace(&mut self.workers[number], newcomer);
         self.outcome.honest_removed += u64::from(removed.kind.is_honest());
         self.outcome.bad_removed += u64::from(!removed.kind.is_honest());

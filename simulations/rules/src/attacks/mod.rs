@@ -133,7 +133,7 @@ impl Outcome {
 }
 
 #[derive(Debug)]
-struct Worker {
+struct SimulatedAgent {
     kind: Kind,
     is_anchor: bool,
     epoch: Epoch,
@@ -147,7 +147,7 @@ struct Simulation {
     scenario: Scenario,
     hub: MemoryHub,
     now: Timestamp,
-    workers: BTreeMap<AgentId, Worker>,
+    workers: BTreeMap<AgentId, SimulatedAgent>,
     /// When each agent finishes its current assignment or reconnects.
     due: BTreeSet<(Timestamp, AgentId)>,
     /// Agents with unsigned results.
@@ -216,7 +216,8 @@ impl Simulation {
                 _ => *provider.insert(self.hub.provider("provider")),
             };
             let id = self.hub.agent(provider, is_anchor, 1);
-            let worker = Worker { kind, is_anchor, epoch: 1, assignments: VecDeque::new(), results: 0, is_away: false };
+            let worker =
+                SimulatedAgent { kind, is_anchor, epoch: 1, assignments: VecDeque::new(), results: 0, is_away: false };
             self.workers.insert(id, worker);
         }
     }
@@ -361,7 +362,7 @@ impl Simulation {
                 }
             }
             Event::AgentRemoved(e) => {
-                let Worker { kind, .. } = self.workers[&e.agent];
+                let SimulatedAgent { kind, .. } = self.workers[&e.agent];
                 self.outcome.honest_removed += u64::from(kind.is_honest());
                 self.outcome.bad_removed += u64::from(!kind.is_honest());
                 self.enrol(1, if self.scenario.returning { kind } else { Kind::Honest }, false);

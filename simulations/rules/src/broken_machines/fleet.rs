@@ -171,7 +171,7 @@ impl Fleet {
                 sound_providers.insert(world.agents[agent].provider);
                 let is_blamed = self.set_aside.contains(&agent)
                     || world.jobs[self.job].has_outvoted(agent)
-                    || world.scheduler.workers().outvoted_in(PROJECT, agent).is_some();
+                    || world.scheduler.fleet().outvoted_in(PROJECT, agent).is_some();
                 self.run.blamed_sound_count += u64::from(is_blamed);
             }
         }

@@ -17,7 +17,7 @@ pub const SPOT_CHECKS: Verify = Verify::Redundant { percent: 50 };
 
 const ONE_CPU: Resources = Resources::one_cpu(0);
 const DISCONNECT: DurationMs = DurationMs(60_000);
-/// A lease's allowance, as a multiple of the shard's estimate.
+/// A lease's timeout, as a multiple of the shard's estimate.
 const ALLOWANCE_FACTOR: u64 = 16;
 /// Seconds added to each bound, to allow for queues of prefetched shards, signatures and the like.
 const SLACK_S: u64 = 5;
@@ -165,7 +165,7 @@ pub enum Stall {
     OneCpu,
     /// A shard that needs a whole machine, so that no speculative attempt finds room.
     WholeMachine,
-    /// Like `WholeMachine`, but the agent leaves just before its lease's allowance is used up, which does not count as
+    /// Like `WholeMachine`, but the agent leaves just before its lease's timeout is used up, which does not count as
     /// a failed attempt.
     Evasive,
 }

@@ -19,7 +19,7 @@ pub fn assert_start_is_needed(world: &World, engine: &Engine) {
     let is_stuck = world.agents.losses().paused_by().is_some();
     let task_count: u64 = runnable
         .map(|job| {
-            let startable = job.queued_count().min(job.concurrency_room().unwrap_or(u64::MAX));
+            let startable = job.queued_count().min(job.concurrency_left().unwrap_or(u64::MAX));
             startable + if is_stuck { job.running_count() } else { 0 }
         })
         .sum();

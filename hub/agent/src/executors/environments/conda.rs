@@ -43,12 +43,11 @@ pub fn install(
     let mut installed = builder.create().map_err(unwritable)?;
     let prefix = installed.prefix().to_string_lossy().into_owned();
     let readable = [readable::for_commands(builder.policy()), vec![micromamba.clone()]].concat();
-    let is_writable = true;
     let access = Access {
         readable,
         job_software: Some(installed.prefix().into()),
         has_network,
-        mounts: vec![Mount::in_place(prefix.clone(), is_writable)],
+        mounts: vec![Mount { is_writable: true, ..Mount::read_only(prefix.clone()) }],
         ..Access::default()
     };
     let paths = packages.iter().map(|(path, _)| path.clone()).chain(wheels);

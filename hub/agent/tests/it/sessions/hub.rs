@@ -100,7 +100,7 @@ async fn another_agent_takes_over_from_a_lost_one() {
     let agent = hub.fleet.start(config(&folder)).await.expect("start");
     agent.ready().await.expect("establish a session");
     let job = hub.submit("null", json!({"shards": 400, "sleep_us": 1000})).await;
-    hub.until("leases", |w| w.scheduler.workers()[id].leases > 0).await;
+    hub.until("leases", |w| w.scheduler.fleet()[id].leases > 0).await;
     agent.abort();
     hub.until("the agent to be lost", |w| w.agents.get(id).is_some_and(|a| a.session.is_none())).await;
     let again = hub.fleet.start(config(&folder)).await.expect("start");

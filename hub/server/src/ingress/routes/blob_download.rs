@@ -1,7 +1,7 @@
 //! Blob downloads, in full or by range.
 
 use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
-use crate::ingress::download_turns::DownloadTurns;
+use crate::ingress::download_slots::DownloadSlots;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::task_access::{self, Bundle};
@@ -154,7 +154,7 @@ async fn body_of(
     let mut chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
     let is_of_task = request.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task);
     if is_of_task
-        && DownloadTurns::applies(bytes, range.map_or(bytes, |(first, last)| last + 1 - first))
+        && DownloadSlots::applies(bytes, range.map_or(bytes, |(first, last)| last + 1 - first))
         && let Some((agent, lease)) = request.lease()
         && let Some(assigned) = request.hub.read(|world| world.upload_grant(agent, lease))
     {

@@ -32,7 +32,12 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     request.view().await?.fixed().respond(|world| {
         let blobs = world.tenants.blobs();
         let digests: Box<dyn Iterator<Item = Digest>> = if let Some(job) = job {
-            in_page_order(blobs.held_by(project, job).into_iter().map(|(digest, _)| digest), &paging, project, world)
+            in_page_order(
+                blobs.referenced_by(project, job).into_iter().map(|(digest, _)| digest),
+                &paging,
+                project,
+                world,
+            )
         } else if wants_unused == Some(true) {
             in_page_order(blobs.unused(project).map(|(_, digest)| digest), &paging, project, world)
         } else if paging.descending {
@@ -42,7 +47,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         };
         let found = digests
             .filter(|digest| {
-                wants_unused.is_none_or(|wants_unused| wants_unused == blobs.holders(project, digest).next().is_none())
+                wants_unused
+                    .is_none_or(|wants_unused| wants_unused == blobs.referrers(project, digest).next().is_none())
             })
             .filter_map(|digest| {
                 Some((blobs.get(project, &digest)?.recorded.0, bodies::blob(project, &digest, world)?))
@@ -71,7 +77,8 @@ fn in_page_order(
 
 /// Deletes an uploaded blob.
 ///
-/// Fails with `invalid_transition` while an unfinished job uses the blob, or if it belongs to a job as an output or an implicit upload.
+/// Fails with `invalid_transition` while an unfinished job uses the blob, or if it belongs to a job as an output or an
+/// implicit upload.
 #[utoipa::path(delete, path = "/v1/blobs/{digest}", operation_id = "deleteBlob", tag = "blobs",
     params(("digest" = String, Path)), responses((status = 204, description = "The blob was deleted")),
     security(("key" = ["delete-blobs"])))]

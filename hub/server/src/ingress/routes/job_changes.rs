@@ -7,7 +7,7 @@ use crate::records::FoundJob;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use forge_api::change::{self, ChangeRequest, RetryRequest};
 use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
@@ -73,8 +73,7 @@ pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResul
     }
     request.rest.peers.statuses().keep_alive(job);
     let applied = *request.hub().applied().borrow();
-    let replayed = false;
-    Ok(crate::ingress::response::no_content(applied, replayed))
+    Ok(response::with_log_index(StatusCode::NO_CONTENT.into_response(), applied))
 }
 
 async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) -> ApiResult {
@@ -121,11 +120,12 @@ async fn apply(
 /// Resubmits a failed, cancelled or recalled job as a new job.
 ///
 /// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
-/// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs only the
-/// tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
+/// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs
+/// only the tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
 /// A task that did not succeed resumes from its last checkpoint, unless `from_start` is set.
 ///
-/// The new job belongs to the caller. A Python job can be retried only by its owner, whose `spec` can correct its calls.
+/// The new job belongs to the caller. A Python job can be retried only by its owner, whose `spec` can correct its
+/// calls.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
     request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {

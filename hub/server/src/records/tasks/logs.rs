@@ -45,7 +45,7 @@ pub struct Found {
     running: Option<Running>,
     /// Whether no further result can be recorded for the task.
     is_closed: bool,
-    /// Whether the task has a result that awaits a second opinion.
+    /// Whether the task has a result that awaits a verdict.
     is_provisional: bool,
     /// Whether verification may still replace the task's result.
     is_replaceable: bool,
@@ -139,7 +139,7 @@ enum Recorded {
 }
 
 /// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended
-/// or awaits a second opinion.
+/// or awaits a verdict.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     // If the task's row does not answer the request, search the attempts of the task that actually ran. For a reused

@@ -39,7 +39,7 @@ impl Owner {
             | Owner::KeptBy(project, job)
             | Owner::TasksOf(project, job)
             | Owner::GivenTo(project, job)
-                if !blobs.is_held_by(project, digest, job) =>
+                if !blobs.is_referenced_by(project, digest, job) =>
             {
                 None
             }
@@ -61,19 +61,19 @@ impl Owner {
             Owner::Cluster => blobs.project(blob.job).is_some(),
             Owner::GivenTo(project, job) => !blob.is_from_agent && Owner::TasksOf(project, job).has(world, blob),
             Owner::TasksOf(_, job) | Owner::PrivateTo(job) if blob.is_private => {
-                blob.job == job && blobs.is_held_by(job, job)
+                blob.job == job && blobs.is_referenced_by(job, job)
             }
             _ if blob.is_private => false,
             Owner::PrivateTo(_) => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
-            Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
+            Owner::Job(_, job) => blobs.is_referenced_by(blob.job, job),
             Owner::UploadedBy(job, agent) => blob.job == job && blob.agent == Some(agent),
-            Owner::KeptBy(_, job) => !blob.is_from_agent && blobs.is_held_by(blob.job, job),
+            Owner::KeptBy(_, job) => !blob.is_from_agent && blobs.is_referenced_by(blob.job, job),
             Owner::TasksOf(_, job) => {
                 let after = world.jobs.get(job).into_iter().flat_map(|job| &job.submitted.after);
                 let input_jobs =
                     after.filter(|dependency| dependency.folder.is_some()).map(|dependency| dependency.job);
-                input_jobs.chain([job]).any(|holder| blobs.is_held_by(blob.job, holder))
+                input_jobs.chain([job]).any(|holder| blobs.is_referenced_by(blob.job, holder))
             }
         }
     }

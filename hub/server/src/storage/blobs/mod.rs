@@ -50,7 +50,6 @@
 mod bucket;
 mod bucket_maintenance;
 mod catalog;
-mod claims;
 mod dir;
 mod download;
 mod garbage;
@@ -62,17 +61,18 @@ mod repair;
 mod reservation;
 mod sweep;
 mod transfer;
+mod unrecorded;
 mod url;
 mod view;
 
 pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
 pub use catalog::{Owner, visit_all};
-pub use claims::Partial;
 pub use dir::{BlobDir, Part, Prefix, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use relay::{LARGE_BLOB_BYTES_MIN, RELAY_OWNER};
 pub use reservation::{LimitError, Reservation, Writer};
 pub use transfer::{UPLOADS_MAX, receive, receive_part, receive_unnamed};
+pub use unrecorded::Partial;
 pub use url::{Grant, Holder, Operation};
 pub use view::View;
 
@@ -141,7 +141,7 @@ pub struct BlobStore {
     transport: Arc<dyn Transport>,
     dir: Option<Arc<BlobDir>>,
     bucket: Option<Bucket>,
-    claims: Arc<Mutex<claims::Claims>>,
+    unrecorded: Arc<Mutex<unrecorded::Unrecorded>>,
     relays: Arc<relay::Relays>,
 }
 
@@ -157,8 +157,8 @@ impl BlobStore {
         if let Some(dir) = &dir {
             relay::delete_leftovers(dir);
         }
-        let claims = Arc::new(Mutex::new(dir.as_ref().map(reservation::left_on_disk).unwrap_or_default()));
-        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, claims, relays: Arc::default() }
+        let unrecorded = Arc::new(Mutex::new(dir.as_ref().map(reservation::left_on_disk).unwrap_or_default()));
+        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, unrecorded, relays: Arc::default() }
     }
 
     /// Repairs, sweeps and monitors this node's blobs, until the future is dropped.
@@ -301,7 +301,8 @@ impl BlobStore {
     /// Records a blob that the project already has, and that this node can read.
     ///
     /// # Errors
-    /// [`BlobError::Record`], with [`Rejection::NotFound`](forge_projections::Rejection::NotFound) if it has been deleted.
+    /// [`BlobError::Record`], with [`Rejection::NotFound`](forge_projections::Rejection::NotFound) if it has been
+    /// deleted.
     /// [`BlobError::NoMajority`] if too few voters confirm a copy.
     pub async fn reuse(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
         let BlobRecorded { digest, bytes, .. } = blob;

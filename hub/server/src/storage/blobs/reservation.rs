@@ -4,7 +4,7 @@
 //! into the room that its recorded blobs leave. Nodes do not know each other's reservations, so the leader checks
 //! the limits again when it records the blob.
 
-use super::claims::{Account, Claims, Denied, Partial};
+use super::unrecorded::{Account, Denied, Partial, Unrecorded};
 use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Part, Parts, transfer};
 use forge_event::{JobId, LeaseId, ProjectId};
 use forge_projections::adapter::UploadLimit;
@@ -50,15 +50,15 @@ pub struct Reservation {
     reserved_bytes: Option<u64>,
 }
 
-/// Returns the claims of a node that has just started: the uploads that were interrupted before.
-pub(super) fn left_on_disk(dir: &BlobDir) -> Claims {
-    let mut claims = Claims::default();
+/// Returns what a node that has just started has on its disk: the uploads that were interrupted before.
+pub(super) fn left_on_disk(dir: &BlobDir) -> Unrecorded {
+    let mut unrecorded = Unrecorded::default();
     for (owner, digest, bytes) in dir.partial_uploads() {
         if let Some(upload) = Partial::parse(&owner, digest) {
-            claims.set_interrupted(upload, bytes);
+            unrecorded.set_interrupted(upload, bytes);
         }
     }
-    claims
+    unrecorded
 }
 
 impl BlobStore {
@@ -73,17 +73,17 @@ impl BlobStore {
                 self.hub.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes))
             }
         };
-        let mut claims = self.claims();
+        let mut unrecorded = self.unrecorded();
         if let Writer::Upload(upload) = writer {
             // The upload is active again, so its bytes no longer count as interrupted.
-            claims.set_interrupted(upload, 0);
+            unrecorded.set_interrupted(upload, 0);
         }
-        let write = claims.next_write();
+        let write = unrecorded.next_write();
         Reservation { store: self.clone(), project, writer, write, recorded_bytes, reserved_bytes: None }
     }
 
-    fn claims(&self) -> MutexGuard<'_, Claims> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unrecorded(&self) -> MutexGuard<'_, Unrecorded> {
+        self.unrecorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the contents of the parts that have been written, one after another, and deletes them.
@@ -113,7 +113,7 @@ impl BlobStore {
 
     /// Deletes the interrupted uploads of attempts that have ended.
     pub(super) fn delete_abandoned_uploads(&self) {
-        let mut uploads = Vec::from_iter(self.claims().interrupted());
+        let mut uploads = Vec::from_iter(self.unrecorded().interrupted());
         let has_ended = |(agent, lease)| self.hub.read(|world| world.upload_grant(agent, lease).is_none());
         uploads.retain(|upload| upload.uploader.is_some_and(has_ended));
         self.delete_interrupted(&uploads);
@@ -123,7 +123,7 @@ impl BlobStore {
         let Some(dir) = &self.dir else { return };
         for upload @ Partial { digest, .. } in uploads {
             self.relays.abandon(*upload);
-            self.claims().set_interrupted(*upload, 0);
+            self.unrecorded().set_interrupted(*upload, 0);
             if let Err(error) = dir.discard_upload(&upload.owner(), digest) {
                 tracing::warn!(%error, %digest, "failed to delete an interrupted upload");
             }
@@ -140,16 +140,16 @@ impl Reservation {
         if self.reserved_bytes.is_some_and(|reserved| bytes <= reserved) {
             return Ok(());
         }
-        let mut claims = self.store.claims();
-        let (attempt_free_bytes, project_free_bytes) = self.claim(&mut claims, bytes)?;
+        let mut unrecorded = self.store.unrecorded();
+        let (attempt_free_bytes, project_free_bytes) = self.reserve_quota(&mut unrecorded, bytes)?;
 
         // Interrupted uploads may keep only the room that is left: first the attempt's, and then the project's.
         let mut evicted = Vec::new();
         if let (Writer::Upload(own), Some(free_bytes)) = (self.writer, attempt_free_bytes) {
-            evicted = claims.evict(self.project, free_bytes, |upload| upload.uploader == own.uploader);
+            evicted = unrecorded.evict(self.project, free_bytes, |upload| upload.uploader == own.uploader);
         }
-        evicted.extend(claims.evict(self.project, project_free_bytes, |_| true));
-        drop(claims);
+        evicted.extend(unrecorded.evict(self.project, project_free_bytes, |_| true));
+        drop(unrecorded);
         self.store.delete_interrupted(&evicted);
         self.reserved_bytes = Some(bytes);
         Ok(())
@@ -164,32 +164,32 @@ impl Reservation {
     /// If the reservation has already grown.
     pub fn check(&self, bytes: u64) -> Result<(), LimitError> {
         assert!(self.reserved_bytes.is_none(), "only an empty reservation is checked");
-        let mut claims = self.store.claims();
-        let claimed = self.claim(&mut claims, bytes);
-        self.release(&mut claims);
-        claimed.map(drop)
+        let mut unrecorded = self.store.unrecorded();
+        let reserved = self.reserve_quota(&mut unrecorded, bytes);
+        self.release(&mut unrecorded);
+        reserved.map(drop)
     }
 
-    /// Claims `bytes`, and returns the bytes that remain free for the attempt, if there is one, and for the project.
+    /// Reserves `bytes`, and returns the bytes that remain free for the attempt, if there is one, and for the project.
     ///
-    /// The claims stay locked while the remaining quota is read from the state. Otherwise another blob could be
-    /// recorded and release its claim between the two steps, and would be counted in neither.
-    fn claim(&self, claims: &mut Claims, bytes: u64) -> Result<(Option<u64>, u64), LimitError> {
+    /// The reservations stay locked while the remaining quota is read from the state. Otherwise another blob could be
+    /// recorded and release its reservation between the two steps, and would be counted in neither.
+    fn reserve_quota(&self, unrecorded: &mut Unrecorded, bytes: u64) -> Result<(Option<u64>, u64), LimitError> {
         let hub = &self.store.hub;
         let project = self.project;
         let limit_error =
             |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
-        let full_claim = UploadLimit { blobs: if is_part { 0 } else { 1 }, bytes };
+        let whole_blob = UploadLimit { blobs: if is_part { 0 } else { 1 }, bytes };
 
-        // An agent's upload must fit its attempt's allowance as well as the project's quota.
+        // An agent's upload must fit its attempt's upload limit as well as the project's quota.
         let mut attempt_free_bytes = None;
         if let Writer::Upload(Partial { uploader: Some((agent, lease)), digest, .. }) = self.writer {
-            let room = hub.read(|world| world.upload_allowance(agent, lease, &digest, hub.adapters()));
+            let room = hub.read(|world| world.upload_limit(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
-            let claimed = claims.claim(Account::Attempt(lease), self.write, full_claim, room);
+            let reserved = unrecorded.reserve_quota(Account::Attempt(lease), self.write, whole_blob, room);
             let free_bytes =
-                claimed.map_err(|denied| limit_error(denied, LimitError::Attempt { lease, bytes, room }))?;
+                reserved.map_err(|denied| limit_error(denied, LimitError::Attempt { lease, bytes, room }))?;
             attempt_free_bytes = Some(free_bytes);
         }
 
@@ -197,20 +197,20 @@ impl Reservation {
             Writer::Hub(job) => job,
             Writer::Upload(upload) => upload.uploader.map(|(_, lease)| lease.job),
         };
-        let room = hub.read(|world| world.tenants.blob_room(project, job));
+        let room = hub.read(|world| world.tenants.blob_quota_left(project, job));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
-            None => full_claim,
+            None => whole_blob,
         };
-        let claimed = claims.claim(Account::Project(project), self.write, wanted, room);
-        let free_bytes = claimed.map_err(|denied| limit_error(denied, LimitError::Quota { project, bytes, room }))?;
+        let reserved = unrecorded.reserve_quota(Account::Project(project), self.write, wanted, room);
+        let free_bytes = reserved.map_err(|denied| limit_error(denied, LimitError::Quota { project, bytes, room }))?;
         Ok((attempt_free_bytes, free_bytes))
     }
 
-    fn release(&self, claims: &mut Claims) {
-        claims.release(Account::Project(self.project), self.write);
+    fn release(&self, unrecorded: &mut Unrecorded) {
+        unrecorded.release(Account::Project(self.project), self.write);
         if let Writer::Upload(Partial { uploader: Some((_, lease)), .. }) = self.writer {
-            claims.release(Account::Attempt(lease), self.write);
+            unrecorded.release(Account::Attempt(lease), self.write);
         }
     }
 }
@@ -225,10 +225,10 @@ impl Drop for Reservation {
         if let Some((upload, 0)) = left_behind {
             self.store.delete_interrupted(&[upload]);
         }
-        let mut claims = self.store.claims();
-        self.release(&mut claims);
+        let mut unrecorded = self.store.unrecorded();
+        self.release(&mut unrecorded);
         if let Some((upload, bytes)) = left_behind {
-            claims.set_interrupted(upload, bytes);
+            unrecorded.set_interrupted(upload, bytes);
         }
     }
 }

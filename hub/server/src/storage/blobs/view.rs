@@ -359,7 +359,7 @@ impl Blobs for View<'_> {
         let missing = || Fault::new(FailureCode::BlobMissing, format!("output `{name}` is not a blob of the job"));
         let project = self.project;
         let job = self.job.ok_or_else(missing)?;
-        let is_held = self.store.hub.read(|world| world.tenants.blobs().is_held_by(project, digest, job));
+        let is_held = self.store.hub.read(|world| world.tenants.blobs().is_referenced_by(project, digest, job));
         if !is_held {
             return Err(missing());
         }

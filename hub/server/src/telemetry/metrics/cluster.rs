@@ -141,7 +141,7 @@ impl Counts {
             let reputation = &world.verification.trust()[id];
             *self.agents.entry((reputation.trust_level, world.agent_state(id))).or_default() += 1;
             if let Some(session) = &agent.session {
-                let worker = &world.scheduler.workers()[id];
+                let worker = &world.scheduler.fleet()[id];
                 if worker.is_slow() {
                     self.slow_agents += 1;
                 }

@@ -13,7 +13,7 @@ use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::remedy::Remedy;
 use crate::rules::base::access::require_self;
 use crate::rules::base::blobs::check_inline;
-use crate::rules::base::obstacle::check_schedulable;
+use crate::rules::base::unmet_requirement::check_schedulable;
 use crate::rules::execution;
 use crate::verification::providers_needed;
 use crate::world::World;
@@ -236,7 +236,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
     let mut providers = BTreeSet::new();
     let demand = world.demand_of(e, adapter);
-    let agents = world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand));
+    let agents = world.agents.connected().filter(|id| world.scheduler.fleet().meets(*id, &demand));
     let pools = world.pools_for(&demand).filter(|pool| pool.is_live());
     for provider in agents.map(|id| world.agents[id].provider).chain(pools.map(|pool| pool.provider)) {
         providers.insert(provider);

@@ -32,7 +32,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     world.tenants.count_submission(e.project, world.at);
     let id = JobId::from_event(world.batch.index);
     let blobs = world.tenants.blobs_mut();
-    blobs.hold_inputs(e.project, id, &e.inputs);
+    blobs.reference_inputs(e.project, id, &e.inputs);
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
 }
 

@@ -7,8 +7,8 @@
 use crate::rules::base::decider::Decider;
 use crate::rules::base::funding::may_wait;
 use crate::rules::base::jobs::fail;
-use crate::rules::base::obstacle::too_large_task;
 use crate::rules::base::payments::release_escrow;
+use crate::rules::base::unmet_requirement::too_large_task;
 use crate::rules::execution;
 use forge_event::{
     CreditReserved, Credits, DurationMs, Failure, JobAdmitted, JobCancelRequested, JobCancelled, JobId, JobSucceeded,

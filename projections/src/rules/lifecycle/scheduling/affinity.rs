@@ -5,11 +5,11 @@
 //!
 //! A *warm worker* is a process that an agent keeps running between a job's tasks. A job's *lead* is how much more work
 //! than a competitor it has been charged for in the fair-share queue. *Untouched* shards are waiting for their first
-//! attempt, and a *shape* is what a shard requires of an agent, apart from the amounts of resources.
+//! attempt, and a *requirement class* is what a shard requires of an agent, apart from the amounts of resources.
 
 use crate::demand::Sharing;
 use crate::jobs::Job;
-use crate::scheduler::{LEASES_PER_CPU, Room};
+use crate::scheduler::{FreeCapacity, LEASES_PER_CPU};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use forge_event::{AgentId, Event, JobId};
@@ -54,8 +54,8 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     if job == first || !queue.has_untouched_next(job) || !may_overtake(world, agent, job, first) {
         return false;
     }
-    let workers = world.scheduler.workers();
-    let capacity = workers[agent].capacity;
+    let fleet = world.scheduler.fleet();
+    let capacity = fleet[agent].capacity;
     // If as many other jobs hold leases on the agent as it has CPUs, this job's warm worker will be evicted anyway.
     let holders = world.scheduler.leases().of(agent).iter().map(|grant| grant.job);
     if BTreeSet::from_iter(holders.filter(|holder| *holder != job)).len() >= capacity.cpus as usize {
@@ -63,11 +63,15 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     }
     // The job must also be allowed to overtake the next jobs of its own project and owner. Keeping its CPUs holds both
     // slightly above their fair share, so those jobs would never be first in line, and would starve.
-    let mut room = Room::default();
+    let mut room = FreeCapacity::default();
     room.add(capacity);
-    let shapes = queue.shapes().referenced().filter(|shape| workers.meets(agent, &queue.shapes()[*shape]));
-    // For each shape that the agent can run, take the first job in line of that project, and of that owner.
-    let mut siblings = shapes.flat_map(|shape| queue.first_siblings(job, shape, &room)).flatten();
+    let requirement_classes = queue
+        .requirement_classes()
+        .referenced()
+        .filter(|requirement_class| fleet.meets(agent, &queue.requirement_classes()[*requirement_class]));
+    // For each requirement class that the agent can run, take the first job in line of that project, and of that owner.
+    let mut siblings =
+        requirement_classes.flat_map(|requirement_class| queue.first_siblings(job, requirement_class, &room)).flatten();
     siblings.all(|sibling| may_overtake(world, agent, job, sibling))
 }
 
@@ -87,7 +91,7 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) 
 
     // Convert `LEAD_MS_MAX` to the unit of the lead, which is credits: a task is charged once for each CPU that it
     // keeps from other work, and the limit is the charge for as many tasks as typically take that long.
-    let blocked_cpus = world.scheduler.workers()[agent].cpus_blocked_by(&job.stages[0].demand);
+    let blocked_cpus = world.scheduler.fleet()[agent].cpus_blocked_by(&job.stages[0].demand);
     let charge_per_task = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
     let lead_max = charge_per_task * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));
     let lead = world.scheduler.queue().lead(id, competitor_id, world.tenants[job.project()].weight);

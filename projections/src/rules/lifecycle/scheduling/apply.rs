@@ -31,10 +31,10 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let count = e.shards.count();
     let job = &world.jobs[e.job];
     // The cause is whichever came later: the shard becoming available, or the agent becoming free.
-    let freed_by = world.scheduler.workers()[e.agent].freed_by;
+    let freed_by = world.scheduler.fleet()[e.agent].freed_by;
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
     // A shard that keeps several CPUs from being used counts several times towards the fair share.
-    let weight = world.scheduler.workers()[e.agent].cpus_blocked_by(&job.demand(e.shards.0[0].first));
+    let weight = world.scheduler.fleet()[e.agent].cpus_blocked_by(&job.demand(e.shards.0[0].first));
     let fair_share_charge =
         u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
     world.scheduler.charge(e.job, fair_share_charge, world.tenants[job.project()].weight);

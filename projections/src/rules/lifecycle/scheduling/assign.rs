@@ -55,7 +55,7 @@ pub(super) fn place(
     let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
     let suits_job = suits_job(d, (id, shard), demand);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && suits_job(agent);
-    let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
+    let stays_for = |agent, time| world.scheduler.fleet()[agent].stays_for(time, world.elapsed());
     let best_that_stays_for = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
             if !is_usable(agent) {
@@ -81,19 +81,14 @@ pub(super) fn place(
             && !world.agents[best].anchor
             && failed_by(world, id, shard).is_empty() =>
         {
-            let workers = world.scheduler.workers();
-            let is_idle = |id| {
-                workers[id].room_for(demand) > 0 && workers[id].is_idle_for(demand) && !workers[id].has_been_slow()
-            };
-            world
-                .agents
-                .anchors()
-                .find(|id| is_idle(*id) && workers.meets(*id, demand) && is_usable(*id))
-                .unwrap_or(best)
+            let fleet = world.scheduler.fleet();
+            let is_idle =
+                |id| fleet[id].room_for(demand) > 0 && fleet[id].is_idle_for(demand) && !fleet[id].has_been_slow();
+            world.agents.anchors().find(|id| is_idle(*id) && fleet.meets(*id, demand) && is_usable(*id)).unwrap_or(best)
         }
         None => best,
     };
-    Some((agent, world.scheduler.workers()[agent].room_for(demand).into()))
+    Some((agent, world.scheduler.fleet()[agent].room_for(demand).into()))
 }
 
 /// Like [`place`], but considers only a task's preferred agent, if that will stay long enough.
@@ -109,11 +104,11 @@ pub(super) fn place_with_preferred_agent(
     let world = &*d.world;
     // Ignore the preferred agent if it has been removed from the state since.
     let agent = world.scheduler.history(id, task).preferred_agent.filter(|agent| world.agents.get(*agent).is_some())?;
-    let workers = world.scheduler.workers();
-    let room = workers[agent].room_for(demand);
+    let fleet = world.scheduler.fleet();
+    let room = fleet[agent].room_for(demand);
     let is_usable = room > 0
-        && workers.meets(agent, demand)
-        && workers[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
+        && fleet.meets(agent, demand)
+        && fleet[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
         && may_use(world, &d.withheld, agent, demand)
         && suits_job(d, (id, task), demand)(agent)
         && is_eligible(agent);
@@ -122,10 +117,10 @@ pub(super) fn place_with_preferred_agent(
 
 /// Returns how many more leases a job's credits and its limit of concurrency allow.
 pub fn startable_count(world: &World, id: JobId) -> u64 {
-    execution::affordable_count(world, id).min(world.jobs[id].concurrency_room().unwrap_or(u64::MAX))
+    execution::affordable_count(world, id).min(world.jobs[id].concurrency_left().unwrap_or(u64::MAX))
 }
 
-/// Returns each agent's part if `count` shards are spread evenly over the agents that have room.
+/// Returns each agent's share if `count` shards are spread evenly over the agents that have room.
 pub(super) fn even_share(world: &World, demand: &Demand, count: u64) -> u64 {
-    count.div_ceil(world.scheduler.workers().ready_count(demand).max(1))
+    count.div_ceil(world.scheduler.fleet().ready_count(demand).max(1))
 }

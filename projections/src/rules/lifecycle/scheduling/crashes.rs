@@ -4,8 +4,8 @@
 //! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance
 //! first.
 //!
-//! A shard is *suspect* once it may have crashed an agent. Its `setbacks` record where its earlier attempts went wrong,
-//! including the attempts that were *lost*, which means revoked because their agent had disconnected.
+//! A shard is *suspect* once it may have crashed an agent. Its `failed_attempts` record where its earlier attempts went
+//! wrong, including the attempts that were *lost*, which means revoked because their agent had disconnected.
 
 use super::apply::end_without_result;
 use crate::rules::base::candidates::crash_testers;
@@ -21,12 +21,12 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     let index = world.batch.index;
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
         world.working_on(job);
-        let setbacks = &world.scheduler.history(job, shard).setbacks;
+        let failed_attempts = &world.scheduler.history(job, shard).failed_attempts;
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.unfinished(job).is_some();
-        let was_revoked = setbacks.lost.contains(&(agent, attempt));
+        let was_revoked = failed_attempts.lost.contains(&(agent, attempt));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
         // Blame the shard only if it ran alone, was already suspect, and this agent's crash counts as evidence.
-        if ran_alone && setbacks.is_suspect() && crash_testers(world, job, shard)(agent) {
+        if ran_alone && failed_attempts.is_suspect() && crash_testers(world, job, shard)(agent) {
             execution::blame_for_crash(world, agent, lease);
         }
         if is_live {
@@ -37,7 +37,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             // a sandbox, so its first crash is more likely a reboot, and does not make it suspect.
             let is_sandboxed = world.jobs[job].has_tasks();
             amend_history(world, job, shard, |history| {
-                history.setbacks.forget_loss(agent, attempt);
+                history.failed_attempts.forget_loss(agent, attempt);
                 history.add_crash(agent, is_sandboxed);
             });
         }

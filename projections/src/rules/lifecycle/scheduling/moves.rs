@@ -10,6 +10,7 @@ use super::assign::place;
 use crate::demand::Demand;
 use crate::rules::base::decider::Decider;
 use crate::rules::lifecycle::outages;
+use crate::scheduler::Grant;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use forge_event::{AgentId, AttemptLimit, DurationMs, FailureCode, JobId, LeaseId, MoveRequested, ShardReportedFailed};
@@ -23,7 +24,7 @@ const ANSWER_TIME_MAX: DurationMs = DurationMs(10_000);
 
 /// Requests moves to agents that have nothing better to do. Call it after everything else has been assigned.
 pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
-    if !d.world.scheduler.workers().any_ready() {
+    if !d.world.scheduler.fleet().any_ready() {
         return;
     }
     let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
@@ -57,7 +58,7 @@ pub(super) fn confirmed_target(world: &World, e: &ShardReportedFailed) -> Option
 /// Returns whether an agent could start a task at once, besides those that are about to move to it.
 fn has_idle_room(d: &Decider<'_>, agent: AgentId, demand: &Demand) -> bool {
     let scheduler = &d.world.scheduler;
-    let mut idle_count = scheduler.workers()[agent].idle_count_for(demand);
+    let mut idle_count = scheduler.fleet()[agent].idle_count_for(demand);
     for requested_at in scheduler.attempts().incoming_moves(agent) {
         let answer_due = requested_at.after(ANSWER_TIME_MAX);
         if answer_due > d.world.elapsed() {
@@ -82,28 +83,16 @@ fn better_agent(
     let LeaseId { job: id, shard, .. } = lease;
     let job = &d.world.jobs[id];
     // A move is one more start. While starts are paced, agents are idle because the hub is busy.
-    if scheduler.start_room(job) == 0 {
+    if scheduler.starts_left(job) == 0 {
         return None;
     }
     let work = scheduler.work(id)?;
     let grant = scheduler.leases().find(holder, lease)?;
-    let history = work.history(shard);
-    // Leave the task where it is if its job gets no new leases, the attempt is a check, a move is already requested or
-    // the task has moved too often, other attempts are racing it, or it needs an agent to itself.
-    // A disconnected agent cannot answer.
-    let is_disconnected = d.world.agents[holder].session.is_none();
-    if work.is_paused
-        || !grant.role.is_work()
-        || scheduler.attempts().move_target(lease).is_some()
-        || history.has_reached(AttemptLimit::Moves)
-        || work.race(shard).is_some()
-        || history.runs_alone()
-        || is_disconnected
-        || outages::may_have_held_up(d, grant)
-    {
+    if !may_move(d, lease, holder, grant) {
         return None;
     }
-    let workers = scheduler.workers();
+    let history = work.history(shard);
+    let fleet = scheduler.fleet();
     let demand = work.demand(job, shard);
     let key = (id, Demand::clone(&demand));
     if unplaceable.contains(&key) {
@@ -112,8 +101,8 @@ fn better_agent(
     let is_idle = |agent| {
         agent != holder
             && has_idle_room(d, agent, &demand)
-            && workers[agent].stays_for(history.stay_min, d.world.elapsed())
-            && !history.setbacks.failed_by.contains(&agent)
+            && fleet[agent].stays_for(history.stay_min, d.world.elapsed())
+            && !history.failed_attempts.failed_by.contains(&agent)
     };
     let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
         // The search above also excluded agents for reasons that apply only to this task, so search again without those
@@ -124,7 +113,34 @@ fn better_agent(
         }
         return None;
     };
-    let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
+    if would_start_sooner(&d.world, lease, grant, holder, target) { Some(target) } else { None }
+}
+
+/// Returns whether a task that has not started may be taken from its holder at all.
+fn may_move(d: &Decider<'_>, lease: LeaseId, holder: AgentId, grant: &Grant) -> bool {
+    let scheduler = &d.world.scheduler;
+    let work = scheduler.work(lease.job).expect("the caller has found the job's work");
+    let history = work.history(lease.shard);
+    let is_requested_already = scheduler.attempts().move_target(lease).is_some();
+    let is_racing = work.race(lease.shard).is_some();
+    let can_holder_answer = d.world.agents[holder].session.is_some();
+    !work.is_paused
+        && grant.role.is_work()
+        && !is_requested_already
+        && !history.has_reached(AttemptLimit::Moves)
+        && !is_racing
+        && !history.runs_alone()
+        && can_holder_answer
+        && !outages::may_have_held_up(d, grant)
+}
+
+/// Returns whether `target` is expected to start a task in less than half the time that its holder still needs.
+fn would_start_sooner(world: &World, lease: LeaseId, grant: &Grant, holder: AgentId, target: AgentId) -> bool {
+    let scheduler = &world.scheduler;
+    let fleet = scheduler.fleet();
+    let LeaseId { job: id, shard, .. } = lease;
+    let job = &world.jobs[id];
+    let elapsed_us = grant.age(world.elapsed()).0.saturating_mul(1000);
     // Estimate how much longer the current holder needs for its download. One that is overdue by some time is assumed
     // to need that time again, so an agent gains little by overstating its bandwidth.
     let download_us = scheduler.download_us(job, shard, holder);
@@ -132,11 +148,11 @@ fn better_agent(
     let overdue_us = elapsed_us.saturating_sub(download_us);
     // The holder's delay may be due to installing the job's software. Assume the same delay for the target, unless it
     // has just worked on this job and so has the software ready.
-    let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
+    let setup_us = if fleet[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let target_start_us =
-        scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
+        scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * fleet[target].link.delay_ms());
     // A short task on an agent that is already working on its job has probably started, although no report says so yet.
-    let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
+    let is_about_to_start = job.task_times().are_short() && fleet[holder].last_job == Some(id);
     let remaining_us = if is_about_to_start { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
-    if target_start_us < remaining_us / 2 { Some(target) } else { None }
+    target_start_us < remaining_us / 2
 }

@@ -38,10 +38,10 @@ pub(super) fn of_retry(
     (id, shard): (JobId, ShardIndex),
     demand: &Demand,
 ) -> impl Fn(AgentId) -> Option<Objection> {
-    let workers = world.scheduler.workers();
+    let fleet = world.scheduler.fleet();
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let history = work.history(shard);
-    let setbacks = &history.setbacks;
+    let failed_attempts = &history.failed_attempts;
     let wait = work.wait(shard);
     // If the shard is suspected of crashing agents, it may go only to an agent whose crash would count as evidence.
     let may_test_crash = crash_testers(world, id, shard);
@@ -50,9 +50,9 @@ pub(super) fn of_retry(
         // Only a requeued shard has a `wait`. Until `avoids_until`, it avoids the agents that have failed it.
         let avoids_until = wait?.avoids_until;
         // `stay_min` is how long the next agent has to stay, if the task has outlasted earlier agents.
-        if !workers[agent].stays_for(history.stay_min, world.elapsed()) {
+        if !fleet[agent].stays_for(history.stay_min, world.elapsed()) {
             Some(Objection::LeavesTooSoon)
-        } else if world.elapsed() < avoids_until && setbacks.failed_by.contains(&agent) {
+        } else if world.elapsed() < avoids_until && failed_attempts.failed_by.contains(&agent) {
             Some(Objection::AvoidedUntil(world.clocks().date_of(avoids_until)))
         } else if !may_test_crash(agent) {
             Some(Objection::CrashWouldNotCount)

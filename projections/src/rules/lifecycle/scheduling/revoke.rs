@@ -1,7 +1,7 @@
 //! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
 //!
 //! A *grant* is the leases from one `shard.assigned` event that their agent still holds. Its `deadline` is the end of
-//! its current *term* or, while its agent is disconnected, of a *grace period*. Its *allowance* is the total time that
+//! its current *term* or, while its agent is disconnected, of a *grace period*. Its *timeout* is the total time that
 //! the attempt may take, and ends at `effective_limit`. A grant is `withdrawn` if the project or the agent's owner no
 //! longer consents to its tasks.
 
@@ -35,7 +35,7 @@ pub fn lost_races(d: &mut Decider<'_>) {
 }
 
 /// Ends the leases whose term or grace period is over. Those of an absent agent are revoked, which does not count
-/// against the shard, unless the attempt has used up its allowance anyway.
+/// against the shard, unless the attempt has used up its timeout anyway.
 pub fn overdue_leases(d: &mut Decider<'_>) {
     end_leases(d, |world, budget| {
         let is_lost = |agent, grant: &Grant| {

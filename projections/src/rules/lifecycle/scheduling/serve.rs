@@ -9,10 +9,10 @@
 //! Terms:
 //!
 //! * A shard's *demand* is what it requires of an agent. Its *size* is its amounts of CPUs, memory and other resources,
-//!   and its *shape* is the rest of the demand. The queue is indexed by shape.
-//! * A queue entry is one *part* of a job: either some retries, or the *untouched* shards, which have had no attempt
-//!   yet. A `Place` is an entry's rank in the queue, and a `Position` is a shard's rank within its entry, as the time
-//!   at which it became ready and its index.
+//!   and its *requirement class* is the rest of the demand. The queue is indexed by requirement class.
+//! * A queue entry stands for either some of a job's retries, or its *untouched* shards, which have had no attempt
+//!   yet. A `QueuePosition` is an entry's rank in the queue, and a `ShardPosition` is a shard's rank within its entry,
+//!   as the time at which it became ready and its index.
 //! * A *miss* is a shard for which no agent was found.
 //! * A *prefetched* shard is short, reserves nothing, and may wait in its agent's own queue.
 //! * One lease can cover a *batch* of consecutive short tasks. That is unrelated to the event batch that is being
@@ -21,15 +21,18 @@
 use super::affinity::FreedCpus;
 use super::assign::{assign, even_share, place, place_with_preferred_agent, startable_count, suits_job};
 use super::objections;
+use crate::jobs::Job;
 use crate::rules::base::candidates::Objection;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::startable_shards;
 use crate::rules::base::leases::{Assignment, agents_to_withhold};
-use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
+use crate::scheduler::{
+    FreeCapacity, JobWork, Passed, QueueEntry, QueuePosition, RequirementClass, Scheduler, ShardPosition,
+};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
-use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs};
+use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs, ShardIndex};
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
@@ -37,26 +40,92 @@ const BATCHES_MAX: u64 = 256;
 /// costs a search, and they wait for the same few agents.
 const UNPLACED_CHECKS_MAX: u32 = 64;
 
-/// What one pass over the queue has learned about one shape (a demand without its size). Agents only get fuller during
-/// a pass, so this stays valid.
+/// What one pass over the queue has learned about one requirement class (a demand without its size). Agents only get
+/// fuller during a pass, so this stays valid.
 #[derive(Default)]
 struct SearchState {
     /// The shard sizes for which an agent may still be found.
-    room: Room,
+    free_capacity: FreeCapacity,
     /// The sizes of the shards that did not fit in this pass, and for which agents are now being kept free.
     blocked: Vec<Resources>,
     /// The queue entries that have no shard left to try.
     passed: Passed,
     /// The queue entries in which a shard did not fit, each with the position at which the search resumes.
-    resume_at: BTreeMap<(JobId, Part), Position>,
+    resume_at: BTreeMap<(JobId, QueueEntry), ShardPosition>,
     /// How often that has happened to each job.
     miss_counts: BTreeMap<JobId, u32>,
 }
 
 impl SearchState {
-    /// Returns where the search within a part of a job goes on.
-    fn start_of(&self, job: JobId, part: Part) -> Position {
-        self.resume_at.get(&(job, part)).copied().unwrap_or_default()
+    fn new() -> SearchState {
+        SearchState { free_capacity: FreeCapacity::UNLIMITED, ..SearchState::default() }
+    }
+
+    /// Records that a shard of an entry has found no agent. The search goes on at `resume_at` within that entry, or
+    /// else with the next entry.
+    fn record_miss(&mut self, missed: QueuePosition, resume_at: Option<ShardPosition>) {
+        *self.miss_counts.entry(missed.job).or_default() += 1;
+        if let Some(position) = resume_at {
+            self.resume_at.insert((missed.job, missed.entry), position);
+        } else {
+            self.passed.add(missed);
+        }
+    }
+
+    /// Returns where the search within one of a job's queue entries goes on.
+    fn start_of(&self, job: JobId, entry: QueueEntry) -> ShardPosition {
+        self.resume_at.get(&(job, entry)).copied().unwrap_or_default()
+    }
+}
+
+/// How far a pass has got in the queue.
+///
+/// The queue is indexed by requirement class, so the cursor searches each class separately and merges the results.
+struct QueueCursor {
+    /// The classes that may still have an entry to serve, each keyed by a lower bound on the position of that entry.
+    classes: BinaryHeap<Reverse<(QueuePosition, RequirementClass)>>,
+    searches: BTreeMap<RequirementClass, SearchState>,
+}
+
+impl QueueCursor {
+    /// Starts at the head of the queue, and leaves out the classes for which no agent has room.
+    fn new(scheduler: &Scheduler) -> QueueCursor {
+        let demands = scheduler.queue().requirement_classes();
+        let servable = demands.referenced().filter(|class| scheduler.fleet().any_ready_for(&demands[*class]));
+        let classes = servable.map(|class| Reverse((QueuePosition::default(), class))).collect();
+        QueueCursor { classes, searches: BTreeMap::new() }
+    }
+
+    /// Returns the first entry in the queue for which an agent may still be found, and its class.
+    ///
+    /// The same entry is returned again until it is served or its class's search has passed it.
+    fn next_entry(&mut self, scheduler: &Scheduler) -> Option<(RequirementClass, QueuePosition)> {
+        while scheduler.fleet().any_ready() {
+            let Reverse((_, class)) = self.classes.pop()?;
+            let search = self.search_of(class);
+            if search.free_capacity.is_empty() {
+                continue;
+            }
+            let Some(next) = scheduler.queue().first(class, &search.free_capacity, &search.passed) else { continue };
+            // The class's key was only a lower bound. Put the class back at its true position, and return its entry
+            // only if no other class can have an earlier one.
+            let is_first = self.classes.peek().is_none_or(|Reverse((other_bound, _))| next <= *other_bound);
+            self.classes.push(Reverse((next, class)));
+            if is_first {
+                return Some((class, next));
+            }
+        }
+        None
+    }
+
+    fn search_of(&mut self, class: RequirementClass) -> &mut SearchState {
+        self.searches.entry(class).or_insert_with(SearchState::new)
+    }
+
+    /// Searches a class again from the head of the queue.
+    fn restart(&mut self, class: RequirementClass) {
+        self.searches.remove(&class);
+        self.classes.push(Reverse((QueuePosition::default(), class)));
     }
 }
 
@@ -73,7 +142,7 @@ enum Offer {
     /// Leases of `batch_size` shards each, which start with `shards`.
     Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
     /// No agent has room for this size, so these agents are kept free for it.
-    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<Position> },
+    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<ShardPosition> },
     /// The queue entry has no shard that can start now.
     Nothing,
 }
@@ -98,73 +167,40 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
 
 /// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
 fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
-    if !d.world.scheduler.workers().any_ready() {
+    if !d.world.scheduler.fleet().any_ready() {
         return true;
     }
-    let shapes = d.world.scheduler.queue().shapes();
-    let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
-    // A heap of the servable shapes, each keyed by a lower bound on the queue position of its next entry.
-    let mut shape_heap: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
-    // A search state records how far this pass has searched one shape, and what room is left for it.
-    let mut searches: BTreeMap<Shape, SearchState> = BTreeMap::new();
+    let mut cursor = QueueCursor::new(&d.world.scheduler);
     let mut freed = FreedCpus::new(&d.world, d.decisions());
-    while let Some(Reverse((_, shape))) = shape_heap.pop()
-        && d.world.scheduler.workers().any_ready()
+    while let Some((class, next)) = cursor.next_entry(&d.world.scheduler)
+        && d.may_assign()
     {
-        let search = searches.entry(shape).or_insert(SearchState { room: Room::UNLIMITED, ..SearchState::default() });
-        if search.room.is_empty() {
-            continue;
-        }
-
-        let Some(next) = d.world.scheduler.queue().first(shape, &search.room, &search.passed) else { continue };
-        // The key was only a lower bound. Put the shape back at its true position, and serve it only if it is still
-        // first.
-        let is_first = shape_heap.peek().is_none_or(|Reverse((other_bound, _))| next <= *other_bound);
-        shape_heap.push(Reverse((next, shape)));
-        if !is_first {
-            continue;
-        }
-        if !d.may_assign() {
-            break;
-        }
-
-        let Place { job, part, .. } = next;
-        d.working_on(job);
-        let offer = offer(d, search, job, part);
+        d.working_on(next.job);
+        let search = cursor.search_of(class);
+        let offer = offer(d, search, next.job, next.entry);
         // A job whose warm workers have just freed CPUs on the chosen agent may take that agent instead.
         let affinity_offer = match offer {
-            Offer::Leases { agent, .. } if scope == Scope::Everything => offer_freed_cpus(d, &mut freed, agent, job),
+            Offer::Leases { agent, .. } if scope == Scope::Everything => {
+                offer_freed_cpus(d, &mut freed, agent, next.job)
+            }
             _ => None,
         };
-        let (job, offer) = affinity_offer.unwrap_or((job, offer));
+        let (job, offer) = affinity_offer.unwrap_or((next.job, offer));
         match offer {
-            Offer::Leases { .. } if part == Part::Untouched && scope == Scope::RetriesOnly => return false,
+            Offer::Leases { .. } if next.entry == QueueEntry::Untouched && scope == Scope::RetriesOnly => return false,
             Offer::Leases { agent, shards, batch_size, attempt } => {
-                let last_shape = d.world.scheduler.queue().shapes_of(job).last();
-                d.assignable -= shards.count();
-                assign(d, Assignment { job, agent, shards, batch_size, attempt, role: Role::Work });
-                // The assignment may have put the job into the queue under a new shape: its next unassigned shards may
-                // belong to another stage, or have been held back by its retries. Search that shape from the start.
-                if let Some(new_shape) =
-                    d.world.scheduler.queue().shapes_of(job).last().filter(|new_shape| Some(*new_shape) != last_shape)
-                {
-                    searches.remove(&new_shape);
-                    shape_heap.push(Reverse((Place::default(), new_shape)));
-                }
+                let assignment = Assignment { job, agent, shards, batch_size, attempt, role: Role::Work };
+                assign_from_queue(d, &mut cursor, assignment);
             }
             Offer::Withhold { agents, size, resume_at } => {
                 if !agents.is_empty() {
                     search.blocked.push(size);
                 }
                 d.withheld.extend(agents);
-                *search.miss_counts.entry(job).or_default() += 1;
-                match resume_at {
-                    Some(position) => drop(search.resume_at.insert((job, part), position)),
-                    None => search.passed.add(next),
-                }
-                let scheduler = &d.world.scheduler;
-                search.room =
-                    scheduler.workers().room(&scheduler.queue().shapes()[shape], &d.withheld, &search.blocked);
+                search.record_miss(next, resume_at);
+                // From now on, skip all sizes that the remaining agents cannot take.
+                let demand = &d.world.scheduler.queue().requirement_classes()[class];
+                search.free_capacity = d.world.scheduler.fleet().free_capacity(demand, &d.withheld, &search.blocked);
             }
             Offer::Nothing => search.passed.add(next),
         }
@@ -172,28 +208,44 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
     true
 }
 
+/// Assigns shards, and tells the cursor if their job is now waiting with a new requirement class.
+///
+/// That happens if the job's next unassigned shards belong to another stage, or were held back by its retries.
+fn assign_from_queue(d: &mut Decider<'_>, cursor: &mut QueueCursor, assignment: Assignment) {
+    let job = assignment.job;
+    let class_before = d.world.scheduler.queue().requirement_classes_of(job).last();
+    d.assignable -= assignment.shards.count();
+    assign(d, assignment);
+    let class_after = d.world.scheduler.queue().requirement_classes_of(job).last();
+    if class_after != class_before
+        && let Some(class) = class_after
+    {
+        cursor.restart(class);
+    }
+}
+
 /// Works out what one entry of the queue gets, within the limits of its job and of the batch.
-fn offer(d: &Decider<'_>, search: &SearchState, job: JobId, part: Part) -> Offer {
-    match (assignable_count(d, job), part) {
+fn offer(d: &Decider<'_>, search: &SearchState, job: JobId, entry: QueueEntry) -> Offer {
+    match (assignable_count(d, job), entry) {
         (0, _) => Offer::Nothing,
-        (count_max, Part::Untouched) => offer_untouched(d, search, job, count_max, |_| true),
-        (count_max, Part::Retries { .. }) => offer_retries(d, search, job, part, count_max),
+        (count_max, QueueEntry::Untouched) => offer_untouched(d, search, job, count_max, |_| true),
+        (count_max, QueueEntry::Retries { .. }) => offer_retries(d, search, job, entry, count_max),
     }
 }
 
 /// Returns how many leases a job may get now, if there are agents for them.
 ///
-/// The limits are the job's credits and concurrency, the number of tasks that may be starting at once (`start_room`),
+/// The limits are the job's credits and concurrency, the number of tasks that may be starting at once (`starts_left`),
 /// and the number of shards that the event batch may still assign.
 fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
     let scheduler = &d.world.scheduler;
-    let start_room = scheduler.start_room(&d.world.jobs[job]);
-    if start_room == 0
+    let starts_left = scheduler.starts_left(&d.world.jobs[job]);
+    if starts_left == 0
         && let Some(expiry) = scheduler.next_start_expiry()
     {
         d.wake_at(d.world.clocks().date_of(expiry));
     }
-    startable_count(&d.world, job).min(start_room).min(d.assignable)
+    startable_count(&d.world, job).min(starts_left).min(d.assignable)
 }
 
 /// Lets a job reuse the CPUs that it has just freed on an agent, ahead of the job that is `first` in line. Returns that
@@ -204,7 +256,7 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
 /// completed. Each job that is tried uses up its count for this agent.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.take_job(&d.world, agent, first) {
-        let search = SearchState { room: Room::UNLIMITED, ..SearchState::default() };
+        let search = SearchState::new();
         let count_max = count.min(assignable_count(d, job));
         if count_max > 0
             && let offer @ Offer::Leases { .. } = offer_untouched(d, &search, job, count_max, |id| id == agent)
@@ -228,13 +280,13 @@ fn offer_untouched(
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
-    let (_, from) = search.start_of(id, Part::Untouched);
+    let (_, from) = search.start_of(id, QueueEntry::Untouched);
     // A run is a range of consecutive shards.
-    let Some(run) = work.untouched().first_fitting(from, &search.room) else { return Offer::Nothing };
+    let Some(run) = work.untouched().first_fitting(from, &search.free_capacity) else { return Offer::Nothing };
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
-    let Some((agent, room)) = place(d, (id, first), demand, is_wanted) else {
+    let Some((agent, fitting_count)) = place(d, (id, first), demand, is_wanted) else {
         let is_eligible = suits_job(d, (id, first), demand);
         let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &search.blocked, is_eligible);
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
@@ -245,14 +297,16 @@ fn offer_untouched(
     let share = even_share(world, demand, work.untouched().shard_count());
     // Shards can share an assignment only if they are consecutive and need the same resources.
     let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
-    let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
+    let shards_per_cpu = share.div_ceil(world.scheduler.fleet()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
     // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could
     // have.
-    let idle_count = u64::from(world.scheduler.workers()[agent].idle_count_for(demand));
-    let room = room.min(idle_count.max(even_share(world, demand, world.scheduler.start_room(job))));
-    let lease_count =
-        (alike_count / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
+    let idle_count = u64::from(world.scheduler.fleet()[agent].idle_count_for(demand));
+    let fitting_count = fitting_count.min(idle_count.max(even_share(world, demand, world.scheduler.starts_left(job))));
+    let lease_count = (alike_count / u64::from(batch_size))
+        .min(fitting_count)
+        .min(count_max)
+        .min(startable_shards(world, job.project()));
     // The event lists only the first shard of each lease.
     let shards = match batch_size {
         1 => Runs::span(first, first + (lease_count - 1) as u32),
@@ -265,35 +319,27 @@ fn offer_untouched(
     Offer::Leases { agent, shards, batch_size, attempt }
 }
 
-/// Finds an agent for the next retry of a part, and for up to `count_max - 1` others that are just like it.
-fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, count_max: u64) -> Offer {
+/// Finds an agent for the next retry in a queue entry, and for up to `count_max - 1` others that are just like it.
+fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueEntry, count_max: u64) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
-    let from = search.start_of(id, part);
-    let mut retries = work.retries(part, from, &search.room).peekable();
+    let from = search.start_of(id, entry);
+    let mut retries = work.retries(entry, from, &search.free_capacity).peekable();
     let Some(&(ready_at, first)) = retries.peek() else { return Offer::Nothing };
     let demand = &*work.demand(job, first);
     let stay_min = work.history(first).stay_min;
-    let stays = |agent| world.scheduler.workers()[agent].stays_for(stay_min, world.elapsed());
+    let stays = |agent| world.scheduler.fleet()[agent].stays_for(stay_min, world.elapsed());
     // Retries that need a longer-lived agent can wait for days, so skip the whole entry if there is no such agent.
-    if stay_min.0 > 0 && world.scheduler.workers().closest_to_room(&demand.shape(), 1, &[], 1, stays).is_empty() {
+    if stay_min.0 > 0
+        && world.scheduler.fleet().closest_to_room(&demand.requirement_class(), 1, &[], 1, stays).is_empty()
+    {
         return Offer::Nothing;
     }
 
-    // Retries can share an assignment only if they agree in everything that decides their agent and their lease.
-    let assignment_key = |shard| {
-        let history = work.history(shard);
-        let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
-        let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let reports =
-            Vec::from_iter(history.reports.iter().map(|report| (report.agent(), report.kind, report.attempt_count)));
-        let agents = (avoids_until, history.preferred_agent, reports);
-        (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
-    };
-    let first_key = assignment_key(first);
-    // `alike` yields the first retry, and those directly after it that are just like it.
-    let is_alike = |&(at, shard): &Position| at == ready_at && assignment_key(shard) == first_key;
+    // `alike` yields the first retry, and those directly after it that can share its assignment.
+    let first_key = assignment_key(job, work, first);
+    let is_alike = |&(at, shard): &ShardPosition| at == ready_at && assignment_key(job, work, shard) == first_key;
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
     let objection_to = objections::of_retry(world, (id, first), demand);
@@ -305,8 +351,8 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, c
         objection.is_none()
     };
     let preferred = place_with_preferred_agent(d, (id, first), demand, may_retry);
-    if let Some((agent, room)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
-        let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
+    if let Some((agent, fitting_count)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
+        let shards = Runs::ascending(alike.take(fitting_count.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
     // A task with votes is being run again to check an earlier outcome. See `UNPLACED_CHECKS_MAX`.
@@ -317,9 +363,21 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, part: Part, c
     let is_eligible = |agent| may_retry(agent) && suits_job(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &search.blocked, is_eligible);
     // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
-    // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are
+    // there is none to withhold and this is not the first miss, size is not the problem, so skip all retries that are
     // like this one explicitly.
     let skips_all_alike = agents.is_empty() && !search.resume_at.is_empty();
     let last = if skips_all_alike { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
+}
+
+/// Returns everything about a retry that decides its agent and its lease. Only retries with equal keys can share an
+/// assignment.
+fn assignment_key<'a>(job: &Job, work: &'a JobWork, shard: ShardIndex) -> impl PartialEq + use<'a> {
+    let history = work.history(shard);
+    let attempt_numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
+    let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
+    let reports = history.reports.iter().map(|report| (report.agent(), report.kind, report.attempt_count));
+    let choice_of_agent = (avoids_until, history.preferred_agent, Vec::from_iter(reports), &history.failed_attempts);
+    let needs = (job.time_limit(shard), work.demand(job, shard).resources());
+    (attempt_numbers, choice_of_agent, needs)
 }

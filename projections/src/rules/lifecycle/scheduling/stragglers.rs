@@ -33,10 +33,10 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
     let job = grant.job;
     let Some(work) = world.scheduler.work(job) else { return Vec::new() };
     // A job that has a limit of concurrency gets no speculative attempts, even while it is below that limit.
-    if world.jobs[job].concurrency_room().is_some() {
+    if world.jobs[job].concurrency_left().is_some() {
         return Vec::new();
     }
-    let is_slow = world.scheduler.workers()[holder].has_been_slow();
+    let is_slow = world.scheduler.fleet()[holder].has_been_slow();
     let mut groups: Vec<Stragglers> = Vec::new();
     for shard in grant.shards.iter() {
         // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
@@ -49,7 +49,7 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
             continue;
         }
         let mut excluded = work.race(shard).map_or_else(|| alloc::vec![holder], |race| race.agents.clone());
-        excluded.extend(&history.setbacks.failed_by);
+        excluded.extend(&history.failed_attempts.failed_by);
         let last_attempt = history.last_attempt.max(grant.attempt);
         match groups.iter_mut().find(|group| group.excluded == excluded && group.last_attempt == last_attempt) {
             Some(group) => group.shards.push(shard),
@@ -61,7 +61,7 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
 
 /// Gives straggling shards to further agents.
 pub fn assign_speculative(d: &mut Decider<'_>) {
-    if !d.world.scheduler.workers().any_ready() {
+    if !d.world.scheduler.fleet().any_ready() {
         return;
     }
     // The current time on the lease clock, which stops during outages of the hub.
@@ -91,7 +91,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                 // instantly, and would win back every shard that has just been taken away from it.
                 let is_eligible = |id| {
                     !excluded.contains(&id)
-                        && !world.scheduler.workers()[id].has_been_slow()
+                        && !world.scheduler.fleet()[id].has_been_slow()
                         && !world.verification.trust()[id].is_suspect()
                 };
                 let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {

@@ -48,9 +48,18 @@ const POOLED_PENALTY: u32 = 1 << 16;
 /// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
 pub(super) type Rank = (u8, u32, AgentId);
 
+/// When an agent's window of prefetched shards grows and shrinks.
+struct WindowTargets {
+    /// A full window grows while the mean turnaround is below this.
+    grow_below_ms: u32,
+    /// The window shrinks while the mean turnaround is above this, down to `window_min`.
+    shrink_above_ms: u32,
+    window_min: u32,
+}
+
 /// The scheduler's record of an enrolled agent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct Worker {
+pub struct FleetAgent {
     /// The number of leases that the agent holds.
     pub leases: u32,
     /// The number of prefetched shards that the agent may hold while none of its CPUs are reserved.
@@ -88,7 +97,8 @@ pub struct Worker {
     pub(crate) is_pooled: bool,
     /// The user who has claimed the agent, or whose pool has started it.
     #[serde(default)]
-    pub(super) claimant: Option<forge_event::UserId>,
+    #[serde(rename = "claimant")]
+    pub(super) registered_owner: Option<forge_event::UserId>,
     /// The class of the agent's last session, or `None` before the first.
     pub(super) class: Option<u32>,
     pub(super) is_connected: bool,
@@ -108,16 +118,18 @@ pub struct Worker {
     pub(super) offers_commands: bool,
     /// Moving mean of the time from assignment to acceptance, in sixteenths of a millisecond.
     pub(super) turnaround_16ms: u32,
-    /// The agent's key in `Workers::ready`, while it has room.
+    /// The agent's key in `Fleet::ready`, while it has room.
     pub(super) ready: Option<(u32, Rank)>,
     #[serde(default)]
     pub shortage: Option<Shortage>,
 }
 
-impl Worker {
+impl FleetAgent {
     /// Returns the number of short, small shards that the agent can be given now.
     pub fn free_leases(&self) -> u32 {
-        self.prefetch_room(self.free().cpus).min(self.lease_room(self.takes_tasks())).min(self.shortage_room())
+        self.prefetches_left(self.free().cpus)
+            .min(self.leases_left(self.takes_tasks()))
+            .min(self.leases_left_in_shortage())
     }
 
     /// Returns the number of leases to which a shortage limits the agent, or `u32::MAX`.
@@ -125,7 +137,7 @@ impl Worker {
         self.shortage.map_or(u32::MAX, |shortage| shortage.leases_max)
     }
 
-    fn shortage_room(&self) -> u32 {
+    fn leases_left_in_shortage(&self) -> u32 {
         self.leases_max().saturating_sub(self.leases)
     }
 
@@ -139,7 +151,7 @@ impl Worker {
     }
 
     /// Returns how many more leases the agent's trust level allows, for tasks or for other shards.
-    pub(crate) fn lease_room(&self, is_for_tasks: bool) -> u32 {
+    pub(crate) fn leases_left(&self, is_for_tasks: bool) -> u32 {
         if is_for_tasks {
             return if self.takes_tasks() { u32::MAX } else { 0 };
         }
@@ -147,7 +159,7 @@ impl Worker {
     }
 
     /// Returns how many more shards may be prefetched if `parallel_count` of them can run at a time.
-    fn prefetch_room(&self, parallel_count: u32) -> u32 {
+    fn prefetches_left(&self, parallel_count: u32) -> u32 {
         let Some(cpus) = self.cpus() else { return 0 };
         if self.is_draining {
             return 0;
@@ -195,7 +207,7 @@ impl Worker {
         // Shards that reserve nothing are limited by the window, and all others by the free resources. `count_of`
         // returns how many times a shard's needs fit into those.
         let room = match self.reservation_for(demand) {
-            Resources::NONE => self.prefetch_room(self.free().count_of(demand.resources())),
+            Resources::NONE => self.prefetches_left(self.free().count_of(demand.resources())),
             _ if self.free_leases() == 0 => 0,
             each => self.free().count_of(each),
         };
@@ -203,7 +215,7 @@ impl Worker {
         let room = if demand.required.gpu.is_some() { room.min(1) } else { room };
         // Only tasks need consent.
         let is_for_tasks = demand.consent.is_some();
-        room.min(self.lease_room(is_for_tasks)).min(self.shortage_room())
+        room.min(self.leases_left(is_for_tasks)).min(self.leases_left_in_shortage())
     }
 
     /// Returns whether a shard could start without waiting for one that has a reservation.
@@ -336,9 +348,8 @@ impl Worker {
     /// Records accepted results, and adapts the window, the number of shards that the agent may prefetch. Call it
     /// before their leases are freed.
     ///
-    /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
-    /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be
-    /// short.
+    /// `accepted_in_batch` counts the agent's results in the current event batch. `task_time` is the typical run time
+    /// of tasks that are known to be short, and `None` for all other shards.
     pub(super) fn record_success(
         &mut self,
         count: u64,
@@ -352,26 +363,41 @@ impl Worker {
             0 => sample.max(1),
             mean => (mean - mean / 8 + sample / 8).max(1),
         };
+        self.adapt_window(self.window_targets(accepted_in_batch, task_time));
+        self.accepted_count += count;
+        // A success restores a 64th of the missing reliability.
+        self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
+    }
 
-        // An agent that is limited by the hub gets higher turnaround targets, and a larger minimum window.
+    /// Returns the targets for the agent's window. The arguments are those of [`Self::record_success`].
+    fn window_targets(&self, accepted_in_batch: u64, task_time: Option<DurationMs>) -> WindowTargets {
+        // An agent that has delivered more than half of its window in one event batch computes faster than the hub
+        // commits. Its results queue up regardless, so it is allowed a longer turnaround and a larger window.
         let is_hub_bound = accepted_in_batch * 2 > u64::from(self.window);
-        let (grow_below_ms, shrink_above_ms) =
+        let (mut grow_below_ms, mut shrink_above_ms) =
             if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
-        let window_min = if is_hub_bound { self.window_min().max(HUB_BOUND_WINDOW_MIN) } else { self.window_min() };
-        // An agent on a slow link needs more prefetched shards, because those in transit keep no CPU busy. For short
-        // tasks, the link's delay raises the minimum window. For other shards, it raises the turnaround targets.
+        let mut window_min = u64::from(self.window_min());
+        if is_hub_bound {
+            window_min = window_min.max(HUB_BOUND_WINDOW_MIN.into());
+        }
+        // An agent on a slow link needs more prefetched shards, because those in transit keep no CPU busy.
         let delay_ms = self.link.delay_ms();
-        let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
-        let grow_below_ms = grow_below_ms + transit_ms;
-        let shrink_above_ms = shrink_above_ms + 2 * transit_ms;
-        // For short tasks, the minimum window holds `TASK_WINDOW_MS` of work for each CPU, plus the tasks that finish
-        // during one task's round trips. For other shards, this closure returns 0.
-        let tasks_finished_in =
-            |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cpus) * ms / time.0.max(1));
-        let wanted_window_min = tasks_finished_in(TASK_WINDOW_MS).max(window_min.into())
-            + tasks_finished_in(crate::jobs::ROUND_TRIPS * delay_ms);
-        let window_min = wanted_window_min.min(self.window_max().into()) as u32;
-        if delay_ms > 0 && self.window < window_min {
+        if let Some(task_time) = task_time {
+            // Hold `TASK_WINDOW_MS` of work for each CPU, plus the tasks that finish during one task's round trips.
+            let tasks_finished_in = |ms: u64| u64::from(self.capacity.cpus) * ms / task_time.0.max(1);
+            window_min = window_min.max(tasks_finished_in(TASK_WINDOW_MS));
+            window_min += tasks_finished_in(crate::jobs::ROUND_TRIPS * delay_ms);
+        } else {
+            // The run time is unknown, so allow for the time in transit in the turnaround instead.
+            let transit_ms = 3 * delay_ms as u32;
+            grow_below_ms += transit_ms;
+            shrink_above_ms += 2 * transit_ms;
+        }
+        WindowTargets { grow_below_ms, shrink_above_ms, window_min: window_min.min(self.window_max().into()) as u32 }
+    }
+
+    fn adapt_window(&mut self, WindowTargets { grow_below_ms, shrink_above_ms, window_min }: WindowTargets) {
+        if self.link.delay_ms() > 0 && self.window < window_min {
             // Jump straight to the minimum window, because doubling up to it would take several round trips.
             self.window = window_min;
         } else if self.free_leases() == 0 && (self.turnaround_16ms < grow_below_ms * 16 || self.window < window_min) {
@@ -381,9 +407,6 @@ impl Worker {
             // Shards are waiting too long in the agent's queue.
             self.window = (self.window * 3 / 4).max(window_min);
         }
-        self.accepted_count += count;
-        // A success restores a 64th of the missing reliability.
-        self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
     }
 
     /// Counts attempts that failed together, and lowers the agent's reliability by an eighth.

@@ -1,4 +1,5 @@
-//! Lets the large downloads of a job's tasks take turns, so that the first machines start early when the link is the limit.
+//! Lets the large downloads of a job's tasks take turns, so that the first machines start early when the link is the
+//! limit.
 //!
 //! A *receiver* is one assignment to an agent, and the earliest are served first. Jobs do not wait for each other.
 
@@ -19,14 +20,14 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use width::{Sample, Width};
 
-/// A download takes turns if its blob, and the range that it asks for, have these sizes.
+/// A download needs a slot if its blob, and the range that it asks for, have these sizes.
 const BLOB_BYTES_MIN: u64 = 8 << 20;
 const RANGE_BYTES_MIN: u64 = 256 << 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A download without a turn gets a few bytes this often, so that neither its agent nor a proxy gives up on it.
+/// A download without a slot gets a few bytes this often, so that neither its agent nor a proxy gives up on it.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(10);
 const TRICKLE_BYTES: usize = 256;
-/// A download is sent in pieces, whose size follows its rate, so that little is left in buffers when its turn ends.
+/// A download is sent in pieces, whose size follows its rate, so that little is left in buffers when its slot ends.
 const PIECE_BYTES_MIN: usize = 16 << 10;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 const PIECE_TIME: Duration = Duration::from_millis(50);
@@ -37,7 +38,7 @@ const RATE_WEIGHT: f64 = 0.2;
 
 /// The large downloads of tasks on one node. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct DownloadTurns(Arc<Mutex<State>>);
+pub struct DownloadSlots(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -58,18 +59,18 @@ struct JobDownloads {
 #[derive(Default)]
 struct Receiver {
     download_count: usize,
-    has_turn: watch::Sender<bool>,
+    has_slot: watch::Sender<bool>,
 }
 
 impl JobDownloads {
-    fn assign_turns(&self) {
+    fn assign_slots(&self) {
         for (position, receiver) in self.receivers.values().enumerate() {
-            let has_turn = position < self.width.limit();
-            receiver.has_turn.send_if_modified(|current| std::mem::replace(current, has_turn) != has_turn);
+            let has_slot = position < self.width.limit();
+            receiver.has_slot.send_if_modified(|current| std::mem::replace(current, has_slot) != has_slot);
         }
     }
 
-    /// Adjusts the rate and the turns to what has been sent in the `time` since the last call.
+    /// Adjusts the rate and the slots to what has been sent in the `time` since the last call.
     fn sample(&mut self, time: Duration) {
         let bytes = self.sent_bytes - std::mem::replace(&mut self.sampled_bytes, self.sent_bytes);
         let rate = bytes as f64 / time.as_secs_f64();
@@ -83,7 +84,7 @@ impl JobDownloads {
             download_count: download_counts.clone().sum(),
             paused_download_count: download_counts.skip(self.width.limit()).sum(),
         });
-        self.assign_turns();
+        self.assign_slots();
     }
 
     fn describe(&self) -> Fetching {
@@ -105,13 +106,13 @@ impl State {
     }
 }
 
-impl DownloadTurns {
-    /// Returns whether a task's download of `range_bytes` of a blob takes turns.
+impl DownloadSlots {
+    /// Returns whether a task's download of `range_bytes` of a blob needs a slot.
     pub fn applies(blob_bytes: u64, range_bytes: u64) -> bool {
         blob_bytes >= BLOB_BYTES_MIN && range_bytes >= RANGE_BYTES_MIN
     }
 
-    /// Passes on the `chunks` of a download during the turns of the tasks that the event `assigned` has leased.
+    /// Passes on the `chunks` of a download during the slots of the tasks that the event `assigned` has leased.
     pub fn pace(&self, hub: &Hub, job: JobId, assigned: EventIndex, caller: Option<Caller>, chunks: Parts) -> Parts {
         let mut state = self.state();
         if state.jobs.is_empty() {
@@ -120,14 +121,14 @@ impl DownloadTurns {
         let downloads = state.jobs.entry(job).or_default();
         let receiver = downloads.receivers.entry(assigned).or_default();
         receiver.download_count += 1;
-        let has_turn = receiver.has_turn.subscribe();
-        downloads.assign_turns();
+        let has_slot = receiver.has_slot.subscribe();
+        downloads.assign_slots();
         drop(state);
         let download = Download {
-            turns: self.clone(),
+            slots: self.clone(),
             job,
             assigned,
-            has_turn,
+            has_slot,
             caller,
             chunks,
             rest: Bytes::new(),
@@ -156,12 +157,12 @@ impl DownloadTurns {
     }
 }
 
-/// One response that takes turns.
+/// One response that needs a slot.
 struct Download {
-    turns: DownloadTurns,
+    slots: DownloadSlots,
     job: JobId,
     assigned: EventIndex,
-    has_turn: watch::Receiver<bool>,
+    has_slot: watch::Receiver<bool>,
     caller: Option<Caller>,
     chunks: Parts,
     /// What is left of the last chunk.
@@ -172,7 +173,7 @@ struct Download {
 }
 
 impl Download {
-    /// Waits until the last piece has been sent and it is this download's turn, and returns the next piece.
+    /// Waits until the last piece has been sent and this download has a slot, and returns the next piece.
     async fn next(mut self) -> io::Result<Option<(Bytes, Download)>> {
         while self.rest.is_empty() {
             let Some(chunk) = self.chunks.next().await else { return Ok(None) };
@@ -190,13 +191,13 @@ impl Download {
         if let Some(caller) = &self.caller {
             caller.limit_unsent(self.piece_bytes.next_power_of_two() as u32);
         }
-        let has_turn = timeout(TRICKLE_INTERVAL, self.has_turn.wait_for(|has_turn| *has_turn)).await.is_ok();
-        let bytes = self.rest.len().min(if has_turn { self.piece_bytes } else { TRICKLE_BYTES });
-        if let Some(job) = self.turns.state().jobs.get_mut(&self.job) {
+        let has_slot = timeout(TRICKLE_INTERVAL, self.has_slot.wait_for(|has_slot| *has_slot)).await.is_ok();
+        let bytes = self.rest.len().min(if has_slot { self.piece_bytes } else { TRICKLE_BYTES });
+        if let Some(job) = self.slots.state().jobs.get_mut(&self.job) {
             job.sent_bytes += bytes as u64;
         }
         let (on_drop, sent) = oneshot::channel();
-        if has_turn {
+        if has_slot {
             self.unsent = Some((Instant::now(), sent));
         }
         let piece = Bytes::from_owner(Piece { bytes: self.rest.split_to(bytes), _on_drop: on_drop });
@@ -206,13 +207,13 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        let mut state = self.turns.state();
+        let mut state = self.slots.state();
         let job = state.jobs.get_mut(&self.job).expect("a job is kept while it has downloads");
         let receiver = job.receivers.get_mut(&self.assigned).expect("a receiver is kept while it has downloads");
         receiver.download_count -= 1;
         if receiver.download_count == 0 {
             job.receivers.remove(&self.assigned);
-            job.assign_turns();
+            job.assign_slots();
         }
     }
 }

@@ -8,6 +8,7 @@
 //! Tasks that run *in place* use their submitter's own folder and environment. A *pool* is a source of machines that
 //! starts agents on demand.
 
+use crate::demand::ConsentNeeded;
 use crate::demand::{Demand, size};
 use crate::jobs::{Job, Stage};
 use crate::rejection::{Admitted, Rejection};
@@ -29,7 +30,7 @@ const ALTERNATIVES_LISTED_MAX: usize = 8;
 
 /// Why a set of agents cannot run a job: the first condition that the closest matches fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Obstacle {
+pub struct UnmetRequirement {
     /// A clause that says what is missing.
     pub detail: String,
     pub remedies: Vec<Remedy>,
@@ -37,14 +38,14 @@ pub struct Obstacle {
     pub requirement: Option<String>,
 }
 
-impl Obstacle {
+impl UnmetRequirement {
     /// Describes the first condition of a demand that stops the `agents` which come closest to meeting it. Returns
     /// `None` if one of them meets every condition, or there are no conditions.
-    pub fn find(world: &World, demand: &Demand, agents: impl Iterator<Item = AgentId>) -> Option<Obstacle> {
-        let workers = world.scheduler.workers();
-        let conditions = workers.conditions_of(demand);
+    pub fn find(world: &World, demand: &Demand, agents: impl Iterator<Item = AgentId>) -> Option<UnmetRequirement> {
+        let fleet = world.scheduler.fleet();
+        let conditions = fleet.conditions_of(demand);
         let passed_counts: Vec<(AgentId, usize)> =
-            agents.map(|id| (id, workers.passed_count(id, demand, &conditions))).collect();
+            agents.map(|id| (id, fleet.passed_count(id, demand, &conditions))).collect();
         let passed_max = passed_counts.iter().map(|(_, count)| *count).max().unwrap_or(0);
         let closest_agents: Vec<AgentId> =
             passed_counts.iter().filter(|(_, count)| *count == passed_max).map(|(id, _)| *id).collect();
@@ -66,30 +67,37 @@ impl Obstacle {
                     None => Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into()),
                 };
                 let requirement = Some(format!("{}{available}", condition.name));
-                Obstacle { detail: detail + &available, remedies: vec![remedy], requirement }
+                UnmetRequirement { detail: detail + &available, remedies: vec![remedy], requirement }
             }
         })
     }
 }
 
+/// Returns the secrets or volumes that are `missing` on the agent that lacks the fewest.
+fn fewest_missing(world: &World, agents: &[AgentId], missing: impl Fn(&CommandConsent) -> Vec<String>) -> Vec<String> {
+    let lists = agents.iter().map(|id| missing(&world.agents[*id].capabilities.commands));
+    lists.min_by_key(Vec::len).unwrap_or_default()
+}
+
+fn describe_missing(what: &str, project_name: &str, names: &[String]) -> String {
+    format!("no agent provides all of the job's {what} for project `{project_name}` (missing: {})", names.join(", "))
+}
+
+/// Lists the named volumes that these agents offer to the job's project. Volumes that are paths are left out.
+fn offered_volumes(world: &World, agents: &[AgentId], needed: &ConsentNeeded) -> String {
+    let mut names: BTreeSet<&str> = BTreeSet::new();
+    for (entry, volume) in agents.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes) {
+        if CommandConsent::is_entry_for(entry, needed.project, &needed.project_name) && !volume.starts_with('/') {
+            names.insert(volume);
+        }
+    }
+    Vec::from_iter(names.into_iter().take(VOLUMES_LISTED_MAX)).join(", ")
+}
+
 /// Describes the consent that the `closest` agents lack, and how to give it.
-fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
+fn refused(world: &World, refusal: Refusal, needed: &ConsentNeeded, closest: &[AgentId]) -> UnmetRequirement {
     let project = needed.project;
     let name = &needed.project_name;
-    // Builds the detail and the remedies for secrets or volumes. `missing` lists those that one agent lacks.
-    let describe_missing = |what: &str,
-                            missing: &dyn Fn(&CommandConsent) -> Vec<String>,
-                            remedy: fn(String) -> Remedy| {
-        // Report what is missing on the agent that lacks the least.
-        let names = closest
-            .iter()
-            .map(|id| missing(&world.agents[*id].capabilities.commands))
-            .min_by_key(Vec::len)
-            .unwrap_or_default();
-        let detail =
-            format!("no agent provides all of the job's {what} for project `{name}` (missing: {})", names.join(", "));
-        (detail, names.into_iter().map(remedy).collect())
-    };
     // For a job that runs in place, describe a lack of the owner's consent as a lack of access to the folder.
     let refusal = if refusal == Refusal::Owner && needed.in_place.is_some() { Refusal::Folder } else { refusal };
     let (detail, remedies) = match refusal {
@@ -100,7 +108,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
                 remedies.push(Remedy::InviteAgent);
             }
             remedies.push(Remedy::AllowCommands(name.clone()));
-            if world.scheduler.workers().allowed_providers(project).next().is_none() {
+            if world.scheduler.fleet().allowed_providers(project).next().is_none() {
                 detail += ", and the project has allowed no provider";
                 remedies.push(Remedy::AllowProvider(name.clone(), None));
             }
@@ -124,26 +132,19 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!("the job needs the network, but no agent that runs the commands of project `{name}` allows it"),
             vec![Remedy::AllowNetwork(name.clone())],
         ),
-        Refusal::Secret => describe_missing(
-            "secrets",
-            &|given| needed.missing_secrets(given).cloned().collect(),
-            Remedy::ProvideSecret,
-        ),
+        Refusal::Secret => {
+            let secrets = fewest_missing(world, closest, |given| needed.missing_secrets(given).cloned().collect());
+            let detail = describe_missing("secrets", name, &secrets);
+            (detail, secrets.into_iter().map(Remedy::ProvideSecret).collect())
+        }
         Refusal::Volume => {
-            let (detail, remedies) = describe_missing(
-                "volumes",
-                &|given| needed.missing_volumes(given).cloned().collect(),
-                Remedy::ProvideVolume,
-            );
-            // Also list the named volumes that these agents do offer to the project. Paths are left out.
-            let offered = closest.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes);
-            let offered = offered
-                .filter(|(entry, volume)| {
-                    CommandConsent::is_entry_for(entry, project, name) && !volume.starts_with('/')
-                })
-                .map(|(_, volume)| &**volume);
-            let offered = Vec::from_iter(BTreeSet::from_iter(offered).into_iter().take(VOLUMES_LISTED_MAX)).join(", ");
-            (if offered.is_empty() { detail } else { format!("{detail}; agents offer {offered}") }, remedies)
+            let volumes = fewest_missing(world, closest, |given| needed.missing_volumes(given).cloned().collect());
+            let mut detail = describe_missing("volumes", name, &volumes);
+            let offered = offered_volumes(world, closest, needed);
+            if !offered.is_empty() {
+                detail += &format!("; agents offer {offered}");
+            }
+            (detail, volumes.into_iter().map(Remedy::ProvideVolume).collect())
         }
         Refusal::Folder => (
             "the job runs in place, but no agent is yours, or offers your folder in a writable volume".into(),
@@ -164,7 +165,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             vec![Remedy::ClearAgent(name.clone(), None)],
         ),
     };
-    Obstacle { detail, remedies, requirement: None }
+    UnmetRequirement { detail, remedies, requirement: None }
 }
 
 /// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.
@@ -198,7 +199,7 @@ fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Op
 /// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them, and `unit` is
 /// the noun for a piece of the job: "task" or "shard".
 fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str, unit: &str) -> String {
-    let capacities = closest.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    let capacities = closest.iter().map(|id| world.scheduler.fleet()[*id].capacity);
     // The largest amount of each resource that any of these agents has.
     let most = capacities.fold(Resources::NONE, Resources::at_least);
     let need = match &condition.test {
@@ -223,11 +224,11 @@ fn unmet(world: &World, condition: &Condition, closest: &[AgentId], agent: &str,
 
 /// Returns whether a known agent, or a machine that a pool can start, could run a shard.
 fn could_run(world: &World, demand: &Demand) -> bool {
-    world.scheduler.workers().any_meets(demand) || world.pools_for(demand).next().is_some()
+    world.scheduler.fleet().any_meets(demand) || world.pools_for(demand).next().is_some()
 }
 
 /// Explains why the pools that serve the project cannot meet `demand`, if the project has any.
-fn obstacle_of_pools(world: &World, demand: &Demand) -> Option<String> {
+fn unmet_by_pools(world: &World, demand: &Demand) -> Option<String> {
     let project = demand.consent.as_ref()?.project;
     let pools = world.agents.pools().iter().filter(|(_, pool)| pool.is_live() && world.is_pool_of(pool, project));
     let clauses = pools.take(POOLS_LISTED_MAX).filter_map(|(_, pool)| {
@@ -241,17 +242,19 @@ fn obstacle_of_pools(world: &World, demand: &Demand) -> Option<String> {
 ///
 /// A cluster that knows of no agent's capabilities accepts any job that needs no consent.
 pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
-    let workers = world.scheduler.workers();
-    if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || could_run(world, demand) {
+    let fleet = world.scheduler.fleet();
+    if may_wait || (demand.consent.is_none() && !fleet.any_has_connected()) || could_run(world, demand) {
         return Ok(());
     }
     // An agent has a class, which describes its capabilities, from its first session on.
-    let ever_connected = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
-    let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, ever_connected) else { return Ok(()) };
-    Err(match obstacle_of_pools(world, demand) {
+    let ever_connected = world.agents.iter().map(|(id, _)| id).filter(|id| fleet.class_of(*id).is_some());
+    let Some(UnmetRequirement { detail, remedies, .. }) = UnmetRequirement::find(world, demand, ever_connected) else {
+        return Ok(());
+    };
+    Err(match unmet_by_pools(world, demand) {
         None => Rejection::Unschedulable { detail, remedies },
         // Describe both the pools and the agents, unless there are no agents to describe.
-        Some(pools_detail) if workers.any_has_connected() || demand.in_place().is_some() => {
+        Some(pools_detail) if fleet.any_has_connected() || demand.in_place().is_some() => {
             let remedies = [Remedy::AdaptPool].into_iter().chain(remedies).collect();
             Rejection::Unschedulable { detail: format!("{pools_detail}; {detail}"), remedies }
         }

@@ -37,7 +37,7 @@ const NEEDED_MODES: [(&str, u32); 9] = [
 
 /// Why an agent cannot have a data directory.
 #[derive(Debug, thiserror::Error)]
-pub enum ClaimError {
+pub enum LockError {
     #[error("another agent is running in {}; give each agent a data directory of its own", .0.display())]
     InUse(PathBuf),
     #[error("{DIRECTORIES_MAX} agents are running in {}; pass --data or --ephemeral to start more", .0.display())]
@@ -61,15 +61,15 @@ impl DataDir {
     /// Locks a directory, creating it if necessary.
     ///
     /// # Errors
-    /// [`ClaimError`].
-    pub fn open(path: &Path) -> Result<DataDir, ClaimError> {
-        let failed = |source| ClaimError::Io { path: path.into(), source };
+    /// [`LockError`].
+    pub fn open(path: &Path) -> Result<DataDir, LockError> {
+        let failed = |source| LockError::Io { path: path.into(), source };
         secure_root_of(path).and_then(|()| private_folder(path)).map_err(failed)?;
         DataDir::restore_access(path);
         let lock = lock_file(path).map_err(failed)?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(ClaimError::InUse(path.into())),
+            Err(TryLockError::WouldBlock) => return Err(LockError::InUse(path.into())),
             // Some cluster file systems do not support locks. Run without the lock there instead of refusing to start.
             Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot lock the data directory"),
         }
@@ -81,7 +81,8 @@ impl DataDir {
         Ok(DataDir { path: path.into(), folder, _lock: lock, lock_inode, is_ephemeral: false })
     }
 
-    /// Gives this user back the permissions that an agent needs in a data directory. In a container, a task can remove them.
+    /// Gives this user back the permissions that an agent needs in a data directory. In a container, a task can remove
+    /// them.
     pub fn restore_access(path: &Path) {
         for (name, needed) in NEEDED_MODES {
             let entry = path.join(name);
@@ -100,8 +101,8 @@ impl DataDir {
     /// directories that have long been unused. The `reserved` directories are neither chosen nor deleted.
     ///
     /// # Errors
-    /// [`ClaimError`].
-    pub fn persistent(root: &Path, cluster: Digest, reserved: &[PathBuf]) -> Result<DataDir, ClaimError> {
+    /// [`LockError`].
+    pub fn persistent(root: &Path, cluster: Digest, reserved: &[PathBuf]) -> Result<DataDir, LockError> {
         if replaces_home(root) {
             tracing::warn!(
                 "keeping the agent's data in {}, because the home directory is not writable or not on a local disk; \
@@ -112,11 +113,11 @@ impl DataDir {
         let host_folder = root.join(host_label());
         let paths = (1..=DIRECTORIES_MAX).map(|number| host_folder.join(format!("{}-{number}", &cluster.hex()[..12])));
         let mut opened = paths.clone().filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
-        let first_free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
-        let claimed = first_free.ok_or_else(|| ClaimError::TooMany(host_folder.clone()))??;
+        let first_free = opened.find(|opened| !matches!(opened, Err(LockError::InUse(_))));
+        let locked = first_free.ok_or_else(|| LockError::TooMany(host_folder.clone()))??;
 
-        // Any directory before the claimed one was skipped because it belongs to another agent.
-        if let Some(occupied) = paths.take_while(|path| *path != claimed.path).last() {
+        // Any directory before the locked one was skipped because it belongs to another agent.
+        if let Some(occupied) = paths.take_while(|path| *path != locked.path).last() {
             tracing::warn!(
                 "this machine already has an agent of this hub, in {}; each offers the whole machine, unless you \
                  divide it with --cpus and --memory",
@@ -124,26 +125,26 @@ impl DataDir {
             );
         }
         delete_unused(
-            entries(&host_folder).filter(|path| *path != claimed.path && !reserved.contains(path)),
+            entries(&host_folder).filter(|path| *path != locked.path && !reserved.contains(path)),
             UNUSED_AGE_MAX,
         );
-        Ok(claimed)
+        Ok(locked)
     }
 
     /// Creates a directory under `root` that is deleted on drop, and deletes those that killed agents have left.
     ///
     /// # Errors
-    /// [`ClaimError::Io`].
-    pub fn ephemeral(root: &Path) -> Result<DataDir, ClaimError> {
+    /// [`LockError::Io`].
+    pub fn ephemeral(root: &Path) -> Result<DataDir, LockError> {
         let prefix = format!("forge-ephemeral-{}_", host_label());
         let is_ours = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
         delete_unused(entries(root).filter(is_ours), ABANDONED_AGE_MIN);
         let private = fs::Permissions::from_mode(0o700);
         let created = tempfile::Builder::new().prefix(&prefix).permissions(private).tempdir_in(root);
-        let created = created.map_err(|source| ClaimError::Io { path: root.into(), source })?;
-        let mut claimed = DataDir::open(&created.keep())?;
-        claimed.is_ephemeral = true;
-        Ok(claimed)
+        let created = created.map_err(|source| LockError::Io { path: root.into(), source })?;
+        let mut locked = DataDir::open(&created.keep())?;
+        locked.is_ephemeral = true;
+        Ok(locked)
     }
 
     /// Lists this host's directories under `root` in which an agent has enrolled.
@@ -156,17 +157,17 @@ impl DataDir {
 
     /// Locks the directory again whenever it has been deleted and recreated. Resolves only if another agent has locked
     /// it first, in which case this agent must stop.
-    pub async fn keep_locked(&mut self) -> ClaimError {
+    pub async fn keep_locked(&mut self) -> LockError {
         loop {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
-            if let Err(error @ ClaimError::InUse(_)) = self.renew_lock().await {
+            if let Err(error @ LockError::InUse(_)) = self.renew_lock().await {
                 return error;
             }
         }
     }
 
     /// Locks the directory again if its lock file has been deleted or replaced.
-    async fn renew_lock(&mut self) -> Result<(), ClaimError> {
+    async fn renew_lock(&mut self) -> Result<(), LockError> {
         let is_lost = match tokio::fs::metadata(self.path.join(LOCK_FILE)).await {
             Ok(found) => found.ino() != self.lock_inode,
             // A missing lock file is recreated only if the key file exists. If both are gone, the directory may be the
@@ -241,7 +242,7 @@ fn delete(path: &Path) {
 mod tests {
     use super::*;
 
-    fn claim(root: &Path, cluster: u8, reserved: &[PathBuf]) -> DataDir {
+    fn lock_dir(root: &Path, cluster: u8, reserved: &[PathBuf]) -> DataDir {
         DataDir::persistent(root, Digest([cluster; 32]), reserved).expect("a directory is free")
     }
 
@@ -257,9 +258,9 @@ mod tests {
         let root = tempfile::tempdir().expect("create a temporary directory");
         let host = root.path().join(host_label());
         let reserved = [host.join("010101010101-2")];
-        let claimed = [1, 1, 2].map(|cluster| claim(root.path(), cluster, &reserved));
+        let locked = [1, 1, 2].map(|cluster| lock_dir(root.path(), cluster, &reserved));
         let expected = ["010101010101-1", "010101010101-3", "020202020202-1"].map(|name| host.join(name));
-        assert_eq!(claimed.each_ref().map(|data| data.path.clone()), expected);
+        assert_eq!(locked.each_ref().map(|data| data.path.clone()), expected);
         let cleaner = File::open(&expected[0]).expect("open the directory").try_lock();
         assert!(matches!(cleaner, Err(TryLockError::WouldBlock)), "systemd-tmpfiles would clean it: {cleaner:?}");
     }
@@ -268,13 +269,13 @@ mod tests {
     fn only_old_directories_of_this_host_that_nobody_needs_are_deleted() {
         let root = tempfile::tempdir().expect("create a temporary directory");
         let host = root.path().join(host_label());
-        let agent = claim(root.path(), 1, &[]);
-        let recent = claim(root.path(), 2, &[]).path.clone();
+        let agent = lock_dir(root.path(), 1, &[]);
+        let recent = lock_dir(root.path(), 2, &[]).path.clone();
         let running = make_old(agent.path.clone());
         let unused = make_old(host.join("unused"));
         let reserved = make_old(host.join("reserved"));
         let foreign = make_old(root.path().join("another-host/unused"));
-        claim(root.path(), 3, std::slice::from_ref(&reserved));
+        lock_dir(root.path(), 3, std::slice::from_ref(&reserved));
         let exists = [unused, running, recent, reserved, foreign].map(|path| path.exists());
         assert_eq!(exists, [false, true, true, true, true]);
     }
@@ -282,16 +283,16 @@ mod tests {
     #[tokio::test]
     async fn deleted_directory_has_one_owner_once_it_is_back() {
         let root = tempfile::tempdir().expect("create a temporary directory");
-        let mut first = claim(root.path(), 1, &[]);
+        let mut first = lock_dir(root.path(), 1, &[]);
         delete(&first.path);
         fs::create_dir(&first.path).and_then(|()| fs::write(first.key_file(), "")).expect("restore the identity");
         first.renew_lock().await.expect("nobody has taken the directory");
-        assert_ne!(claim(root.path(), 1, &[]).path, first.path);
+        assert_ne!(lock_dir(root.path(), 1, &[]).path, first.path);
 
         delete(&first.path);
-        let _second = claim(root.path(), 1, &[]);
+        let _second = lock_dir(root.path(), 1, &[]);
         let renewed = first.renew_lock().await;
-        assert!(matches!(renewed, Err(ClaimError::InUse(_))), "{renewed:?}");
+        assert!(matches!(renewed, Err(LockError::InUse(_))), "{renewed:?}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The rollback detector ([`Witness`]): keeps a node that has lost acknowledged log entries out of elections.
+//! The rollback detector ([`RollbackDetector`]): keeps a node that has lost acknowledged log entries out of elections.
 //!
 //! Raft assumes that a node never forgets an entry that it has acknowledged, or a vote. A node that is restored from a
 //! snapshot of its virtual machine breaks that assumption, and could help to elect a leader that lacks committed
@@ -6,9 +6,10 @@
 //! Its peers have to remember for it.
 //!
 //! Every 100 ms, the leader notes each voter's *stored count*: the number of committed entries that the voter has
-//! stored. It sends the table of these counts ([`Held`]) with every heartbeat, and every node saves the table within
-//! about a second. A node whose log is shorter than its stored count is *repairing*. A repairing node accepts entries
-//! and snapshots, but neither votes nor campaigns. A node finds out that it was rolled back in one of three ways:
+//! stored. It sends the table of these counts ([`StoredCounts`]) with every heartbeat, and every node saves the table
+//! within about a second. A node whose log is shorter than its stored count is *repairing*. A repairing node accepts
+//! entries and snapshots, but neither votes nor campaigns. A node finds out that it was rolled back in one of three
+//! ways:
 //!
 //! * A leader sends it the table.
 //! * A candidate asks for its vote. The request includes the recipient's stored count.
@@ -51,29 +52,30 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The file that keeps the [`Record`] across restarts.
-pub const WITNESS_FILE: &str = "witness";
+pub const STORED_COUNTS_FILE: &str = "witness";
 const FILE_BYTES_MAX: usize = 64 << 10;
 
 /// For each voter, the exclusive end of the committed entries that it is known to have stored. A lower bound.
-pub type Held = BTreeMap<u64, u64>;
+pub type StoredCounts = BTreeMap<u64, u64>;
 
 /// Returns how many entries `node` must have to take part in elections.
-fn required_end(held: &Held, node: NodeId) -> u64 {
-    if held.len() <= 2 { 0 } else { held.get(&node.0).copied().unwrap_or(0) }
+fn required_end(stored: &StoredCounts, node: NodeId) -> u64 {
+    if stored.len() <= 2 { 0 } else { stored.get(&node.0).copied().unwrap_or(0) }
 }
 
-/// What a node saves to detect rollbacks: how many entries each voter has held, and whether this node is being
+/// What a node saves to detect rollbacks: how many entries each voter has stored, and whether this node is being
 /// repaired.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
-    held: Held,
+    #[serde(rename = "held")]
+    stored: StoredCounts,
     is_repairing: bool,
 }
 
 impl Record {
     /// Reads the record. A missing or corrupt one counts as empty, since the next leader supplies it again.
     fn load(files: &dyn Files) -> io::Result<Record> {
-        let bytes = match files.read_at(WITNESS_FILE, 0, FILE_BYTES_MAX) {
+        let bytes = match files.read_at(STORED_COUNTS_FILE, 0, FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
             read => read?,
         };
@@ -81,7 +83,7 @@ impl Record {
         let intact = parts.filter(|(body, checksum)| blake3::hash(body).as_bytes() == *checksum);
         let record = intact.and_then(|(body, _)| from_bytes(body, "the witness record").ok());
         Ok(record.unwrap_or_else(|| {
-            tracing::warn!(file = WITNESS_FILE, "ignoring a corrupt record of what the other nodes have stored");
+            tracing::warn!(file = STORED_COUNTS_FILE, "ignoring a corrupt record of what the other nodes have stored");
             Record::default()
         }))
     }
@@ -92,46 +94,46 @@ impl Record {
     /// If the file cannot be written.
     pub fn save(&self, files: &dyn Files) -> io::Result<()> {
         let body = to_bytes(self);
-        let mut file = files.create(WITNESS_FILE)?;
+        let mut file = files.create(STORED_COUNTS_FILE)?;
         file.write(&[&body[..], &blake3::hash(&body).as_bytes()[..]].concat())?;
         file.finish()
     }
 }
 
 /// What this node knows about the voters' logs, including its own.
-pub struct Witness {
+pub struct RollbackDetector {
     node: NodeId,
     store: LogStore,
     record: Mutex<Record>,
 }
 
-impl Witness {
-    /// Loads the node's saved record of how many entries each voter has held.
+impl RollbackDetector {
+    /// Loads the node's saved record of how many entries each voter has stored.
     ///
     /// # Errors
     /// If the file exists but cannot be read.
-    pub fn open(node: NodeId, store: LogStore, files: &dyn Files) -> io::Result<Witness> {
-        Ok(Witness { node, store, record: Mutex::new(Record::load(files)?) })
+    pub fn open(node: NodeId, store: LogStore, files: &dyn Files) -> io::Result<RollbackDetector> {
+        Ok(RollbackDetector { node, store, record: Mutex::new(Record::load(files)?) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Record> {
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a copy of the state that the witness file stores.
+    /// Returns a copy of the state that the detector's file stores.
     pub fn record(&self) -> Record {
         self.lock().clone()
     }
 
     /// Returns, for each voter, the exclusive end of the committed entries that it is known to have stored.
-    pub fn held(&self) -> Held {
-        self.lock().held.clone()
+    pub fn stored(&self) -> StoredCounts {
+        self.lock().stored.clone()
     }
 
     /// Returns the exclusive end of the committed entries that `node` is known to have stored, or 0 if that is
-    /// unknown or needs no witness.
-    pub fn held_by(&self, node: NodeId) -> u64 {
-        required_end(&self.lock().held, node)
+    /// unknown or cannot be checked.
+    pub fn stored_count_of(&self, node: NodeId) -> u64 {
+        required_end(&self.lock().stored, node)
     }
 
     /// Whether this node's log was found to be rolled back, and has not been repaired yet.
@@ -141,31 +143,31 @@ impl Witness {
 
     /// Adopts the leader's record of how many entries each voter has stored, but keeps any higher count that this node
     /// already has. An empty record changes nothing.
-    pub fn learn(&self, mut held: Held) {
-        if held.is_empty() {
+    pub fn learn(&self, mut stored: StoredCounts) {
+        if stored.is_empty() {
             return;
         }
         let mut record = self.lock();
-        for (node, end) in &mut held {
-            let recorded_end = record.held.get(node).copied().unwrap_or(0);
+        for (node, end) in &mut stored {
+            let recorded_end = record.stored.get(node).copied().unwrap_or(0);
             *end = recorded_end.max(*end);
         }
-        record.held = held;
+        record.stored = stored;
     }
 
-    /// Handles the list, sent with an append from `leader`, of how many entries each voter has held.
-    pub fn hear(&self, leader: NodeId, held: Held) {
-        self.check_own_log(leader, required_end(&held, self.node));
-        self.learn(held);
+    /// Handles the list, sent with an append from `leader`, of how many entries each voter has stored.
+    pub fn hear(&self, leader: NodeId, stored: StoredCounts) {
+        self.check_own_log(leader, required_end(&stored, self.node));
+        self.learn(stored);
     }
 
-    /// Starts the repair, unless it is under way, if this node has fewer entries than the `held` that the peer
-    /// `witness` once saw it hold.
-    pub fn check_own_log(&self, witness: NodeId, held: u64) {
+    /// Starts the repair, unless it is under way, if this node has fewer entries than the `stored` that the peer
+    /// `peer` once saw it store.
+    pub fn check_own_log(&self, peer: NodeId, stored: u64) {
         let entries = self.store.end();
-        if entries < held && !std::mem::replace(&mut self.lock().is_repairing, true) {
+        if entries < stored && !std::mem::replace(&mut self.lock().is_repairing, true) {
             tracing::warn!(
-                node = %self.node, entries, acknowledged = held, %witness,
+                node = %self.node, entries, acknowledged = stored, witness = %peer,
                 "this node's data was rolled back; it will not vote until it has caught up with a leader. If a \
                  majority of the nodes was rolled back or lost, see `forge hub recover --help`"
             );

@@ -14,7 +14,7 @@ pub(crate) struct PendingFailure {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct PendingWork {
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
     pub ended: Vec<JobId>,
@@ -25,60 +25,60 @@ pub(super) struct Notes {
 }
 
 impl Jobs {
-    pub(crate) fn clear_notes(&mut self) {
-        self.notes = Notes::default();
+    pub(crate) fn clear_pending_work(&mut self) {
+        self.pending_work = PendingWork::default();
     }
 
     /// Returns the jobs that have had a stage planned in this batch.
     pub(crate) fn newly_planned(&self) -> &[JobId] {
-        &self.notes.planned
+        &self.pending_work.planned
     }
 
     /// Returns the jobs whose result documents have arrived in this batch.
     pub(crate) fn newly_reduced(&self) -> &[JobId] {
-        &self.notes.reduced
+        &self.pending_work.reduced
     }
 
     /// Returns the jobs that this batch has finished, and forgets them.
     pub(crate) fn take_ended(&mut self) -> Vec<JobId> {
-        core::mem::take(&mut self.notes.ended)
+        core::mem::take(&mut self.pending_work.ended)
     }
 
     /// Notes that the escrow of an admitted job with tasks may have to be adjusted.
     pub(crate) fn request_escrow_review(&mut self, id: JobId) {
-        self.notes.escrows_to_review.push(id);
+        self.pending_work.escrows_to_review.push(id);
     }
 
     /// Returns this batch's requests to review an escrow, in order and with repeats.
     pub(crate) fn escrows_to_review(&self) -> &[JobId] {
-        &self.notes.escrows_to_review
+        &self.pending_work.escrows_to_review
     }
 
     /// Notes that a job has to retire in this batch, without leaving a record.
     pub(crate) fn delete(&mut self, id: JobId, index: EventIndex) {
-        self.notes.deleted.insert(id, index);
+        self.pending_work.deleted.insert(id, index);
     }
 
     /// Returns the jobs that this batch has deleted and that have yet to retire, with their `job.deleted` events.
     pub(crate) fn deleted(&self) -> &BTreeMap<JobId, EventIndex> {
-        &self.notes.deleted
+        &self.pending_work.deleted
     }
 
     pub(crate) fn request_cancellation(&mut self, e: &JobCancelRequested, index: EventIndex) {
-        self.notes.cancel_requests.push((index, e.clone()));
+        self.pending_work.cancel_requests.push((index, e.clone()));
     }
 
     /// Returns this batch's requests to cancel jobs, in order.
     pub(crate) fn cancel_requests(&self) -> &[(EventIndex, JobCancelRequested)] {
-        &self.notes.cancel_requests
+        &self.pending_work.cancel_requests
     }
 
     /// Notes that a job has to fail in this batch.
     pub(crate) fn request_failure(&mut self, job: JobId, failure: Failure, cause: EventIndex) {
-        self.notes.pending_failures.push(PendingFailure { job, failure, cause });
+        self.pending_work.pending_failures.push(PendingFailure { job, failure, cause });
     }
 
     pub(crate) fn pending_failures(&self) -> &[PendingFailure] {
-        &self.notes.pending_failures
+        &self.pending_work.pending_failures
     }
 }

@@ -1,8 +1,8 @@
 //! What the current batch has to decide about attempts that have ended, or that agents have reported.
 //!
-//! Applying an event can leave a *note* here, which tells the rules that a further event has to follow in the same
-//! event batch. Notes are cleared between batches, and are not part of snapshots. In a *race*, several agents work on
-//! the same shard, and the first accepted result wins.
+//! Applying an event can leave *pending work* here, which tells the rules that a further event has to follow in the
+//! same event batch. Pending work is cleared between batches, and is not part of snapshots. In a *race*, several agents
+//! work on the same shard, and the first accepted result wins.
 
 use super::Scheduler;
 use crate::jobs::EndedAttempt;
@@ -35,7 +35,7 @@ pub(crate) struct LostRace {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct PendingWork {
     pub ended_leases: VecDeque<EndedLease>,
     pub lost_races: VecDeque<LostRace>,
     pub returned: Vec<(AgentId, LeaseId)>,
@@ -49,7 +49,7 @@ pub(super) struct Notes {
     attempt_log: Option<(LeaseId, String)>,
 }
 
-impl Notes {
+impl PendingWork {
     /// Counts accepted results, and returns the agent's total in this batch. Each agent's results are decided together.
     pub fn count_accepted(&mut self, agent: AgentId, count: u64) -> u64 {
         let (last_agent, before) = self.accepted;
@@ -60,78 +60,86 @@ impl Notes {
 }
 
 impl Scheduler {
-    pub(crate) fn clear_notes(&mut self) {
-        self.notes = Notes::default();
+    pub(crate) fn clear_pending_work(&mut self) {
+        self.pending_work = PendingWork::default();
     }
 
     pub(crate) fn assert_settled(&self) {
-        assert!(self.notes.ended_leases.is_empty(), "a shard that lost its lease must be requeued in the same batch");
-        assert!(self.notes.lost_races.is_empty(), "an attempt that lost a race must be revoked in the same batch");
+        assert!(
+            self.pending_work.ended_leases.is_empty(),
+            "a shard that lost its lease must be requeued in the same batch"
+        );
+        assert!(
+            self.pending_work.lost_races.is_empty(),
+            "an attempt that lost a race must be revoked in the same batch"
+        );
     }
 
     /// Returns the oldest ended leases of an unfinished job whose shards have yet to be requeued.
     pub(crate) fn first_ended_lease(&self) -> Option<&EndedLease> {
-        self.notes.ended_leases.front()
+        self.pending_work.ended_leases.front()
     }
 
     /// Removes and returns the ended leases that called for a requeue.
     pub(crate) fn take_ended_lease(&mut self, e: &ShardRequeued) -> EndedLease {
-        let index = self.notes.ended_leases.iter().position(|ended| ended.requeue == *e);
-        index.and_then(|index| self.notes.ended_leases.remove(index)).expect("the shards' leases ended in this batch")
+        let index = self.pending_work.ended_leases.iter().position(|ended| ended.requeue == *e);
+        index
+            .and_then(|index| self.pending_work.ended_leases.remove(index))
+            .expect("the shards' leases ended in this batch")
     }
 
     /// Returns the cause of this batch's last requeue, if that was of this job's shards.
     pub(crate) fn last_requeue_cause(&self, id: JobId) -> Option<EventIndex> {
-        let (job, cause) = self.notes.requeued?;
+        let (job, cause) = self.pending_work.requeued?;
         if job == id { Some(cause) } else { None }
     }
 
     /// Returns the attempts of unfinished jobs that have lost a race, and have yet to be revoked.
     pub(crate) fn lost_races(&self) -> &VecDeque<LostRace> {
-        &self.notes.lost_races
+        &self.pending_work.lost_races
     }
 
     /// Returns the attempts that agents which reconnected in this batch have kept working on.
     pub(crate) fn returned(&self) -> &[(AgentId, LeaseId)] {
-        &self.notes.returned
+        &self.pending_work.returned
     }
 
     /// Notes that a task has to be abandoned, because this attempt has crashed its agent.
     pub(crate) fn blame_for_crash(&mut self, agent: AgentId, lease: LeaseId) {
-        self.notes.crashing_tasks.push((agent, lease));
+        self.pending_work.crashing_tasks.push((agent, lease));
     }
 
     /// Returns the attempts that this batch has blamed for a crash.
     pub(crate) fn crashing_tasks(&self) -> &[(AgentId, LeaseId)] {
-        &self.notes.crashing_tasks
+        &self.pending_work.crashing_tasks
     }
 
     /// Notes that a task has enough votes for its verdict.
     pub(crate) fn note_decided(&mut self, job: JobId, task: ShardIndex) {
-        self.notes.decided_tasks.push((job, task));
+        self.pending_work.decided_tasks.push((job, task));
     }
 
     pub(crate) fn decided_tasks(&self) -> &[(JobId, ShardIndex)] {
-        &self.notes.decided_tasks
+        &self.pending_work.decided_tasks
     }
 
     /// Notes an attempt whose task has fared better on another machine.
     pub(crate) fn note_contradicted(&mut self, attempt: Arc<EndedAttempt>) {
-        self.notes.contradicted.push(attempt);
+        self.pending_work.contradicted.push(attempt);
     }
 
     pub(crate) fn contradicted(&self) -> &[Arc<EndedAttempt>] {
-        &self.notes.contradicted
+        &self.pending_work.contradicted
     }
 
     /// Keeps an attempt's log for the report of its failure, which follows.
     pub(crate) fn keep_attempt_log(&mut self, e: &AttemptLogged) {
-        self.notes.attempt_log = Some((e.lease(), e.text.clone()));
+        self.pending_work.attempt_log = Some((e.lease(), e.text.clone()));
     }
 
     /// Takes the last attempt's log, and returns it if it belongs to this failure.
     pub(crate) fn take_attempt_log(&mut self, e: &ShardReportedFailed) -> Option<String> {
-        let (lease, log) = self.notes.attempt_log.take()?;
+        let (lease, log) = self.pending_work.attempt_log.take()?;
         if (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard) {
             Some(log)
         } else {

@@ -56,7 +56,7 @@ pub enum Account {
     Attempt(LeaseId),
 }
 
-/// Why a claim was denied.
+/// Why a reservation was denied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Denied {
     /// The write exceeds the remaining quota by itself.
@@ -67,26 +67,26 @@ pub enum Denied {
 
 /// The quota that writes in progress and interrupted uploads take on this node.
 #[derive(Debug, Default)]
-pub struct Claims {
+pub struct Unrecorded {
     write_count: u64,
-    /// The quota claimed by each write in progress, keyed by its account and its number.
+    /// The quota reserved by each write in progress, keyed by its account and its number.
     active: BTreeMap<(Account, u64), UploadLimit>,
     /// The names and sizes of each project's interrupted uploads, oldest first.
     interrupted: BTreeMap<ProjectId, VecDeque<(Partial, u64)>>,
 }
 
-impl Claims {
+impl Unrecorded {
     /// Returns the number that identifies a new write.
     pub fn next_write(&mut self) -> u64 {
         self.write_count += 1;
         self.write_count
     }
 
-    /// Sets a write's claim, if it fits into `room` along with the others. Returns the bytes that remain unclaimed.
+    /// Sets a write's reservation, if it fits into `room` along with the others. Returns the bytes that remain free.
     ///
     /// # Errors
     /// Whether the write is too large by itself, or only together with the others.
-    pub fn claim(
+    pub fn reserve_quota(
         &mut self,
         account: Account,
         write: u64,
@@ -94,9 +94,9 @@ impl Claims {
         room: UploadLimit,
     ) -> Result<u64, Denied> {
         let others = self.active.range((account, 0)..=(account, u64::MAX)).filter(|((_, other), _)| *other != write);
-        let free = others.fold(room, |free, (_, claim)| UploadLimit {
-            bytes: free.bytes.saturating_sub(claim.bytes),
-            blobs: free.blobs.saturating_sub(claim.blobs),
+        let free = others.fold(room, |free, (_, reserved)| UploadLimit {
+            bytes: free.bytes.saturating_sub(reserved.bytes),
+            blobs: free.blobs.saturating_sub(reserved.blobs),
         });
         let fits = |limit: UploadLimit| wanted.bytes <= limit.bytes && wanted.blobs <= limit.blobs;
         if !fits(free) {
@@ -106,7 +106,7 @@ impl Claims {
         Ok(free.bytes - wanted.bytes)
     }
 
-    /// Releases the quota that a write has claimed.
+    /// Releases the quota that a write has reserved.
     pub fn release(&mut self, account: Account, write: u64) {
         self.active.remove(&(account, write));
     }
@@ -168,23 +168,24 @@ mod tests {
 
     #[test]
     fn concurrent_writes_share_the_room() {
-        let mut claims = Claims::default();
-        let mut claim =
-            |project, write, bytes| claims.claim(Account::Project(project), write, UploadLimit::one_blob(bytes), ROOM);
-        assert_eq!(claim(PROJECT, 1, 101), Err(Denied::TooLarge));
-        assert_eq!(claim(PROJECT, 1, 50), Ok(50));
-        assert_eq!(claim(PROJECT, 1, 60), Ok(40), "a write may grow");
-        assert_eq!(claim(PROJECT, 2, 41), Err(Denied::Contended));
-        assert_eq!(claim(PROJECT, 2, 10), Ok(30));
-        assert_eq!(claim(PROJECT, 3, 1), Err(Denied::Contended), "the number of blobs is limited too");
-        assert_eq!(claim(ProjectId(5), 4, 100), Ok(0));
-        claims.release(Account::Project(PROJECT), 1);
-        assert_eq!(claims.claim(Account::Project(PROJECT), 3, UploadLimit::one_blob(90), ROOM), Ok(0));
+        let mut unrecorded = Unrecorded::default();
+        let mut reserve_quota = |project, write, bytes| {
+            unrecorded.reserve_quota(Account::Project(project), write, UploadLimit::one_blob(bytes), ROOM)
+        };
+        assert_eq!(reserve_quota(PROJECT, 1, 101), Err(Denied::TooLarge));
+        assert_eq!(reserve_quota(PROJECT, 1, 50), Ok(50));
+        assert_eq!(reserve_quota(PROJECT, 1, 60), Ok(40), "a write may grow");
+        assert_eq!(reserve_quota(PROJECT, 2, 41), Err(Denied::Contended));
+        assert_eq!(reserve_quota(PROJECT, 2, 10), Ok(30));
+        assert_eq!(reserve_quota(PROJECT, 3, 1), Err(Denied::Contended), "the number of blobs is limited too");
+        assert_eq!(reserve_quota(ProjectId(5), 4, 100), Ok(0));
+        unrecorded.release(Account::Project(PROJECT), 1);
+        assert_eq!(unrecorded.reserve_quota(Account::Project(PROJECT), 3, UploadLimit::one_blob(90), ROOM), Ok(0));
     }
 
     #[test]
     fn oldest_interrupted_uploads_are_evicted() {
-        let mut claims = Claims::default();
+        let mut unrecorded = Unrecorded::default();
         let upload = |number| Partial {
             project: PROJECT,
             user: None,
@@ -192,25 +193,25 @@ mod tests {
             digest: Digest([1; 32]),
             part: Some(Part { number, blob_bytes: None }),
         };
-        (0..INTERRUPTED_MAX as u64 + 2).for_each(|number| claims.set_interrupted(upload(number), 10));
-        claims.set_interrupted(upload(0), 0);
-        assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [upload(1)]);
-        assert_eq!(claims.evict(PROJECT, 10 * INTERRUPTED_MAX as u64 - 11, |_| true), [upload(2), upload(3)]);
+        (0..INTERRUPTED_MAX as u64 + 2).for_each(|number| unrecorded.set_interrupted(upload(number), 10));
+        unrecorded.set_interrupted(upload(0), 0);
+        assert_eq!(unrecorded.evict(PROJECT, u64::MAX, |_| true), [upload(1)]);
+        assert_eq!(unrecorded.evict(PROJECT, 10 * INTERRUPTED_MAX as u64 - 11, |_| true), [upload(2), upload(3)]);
         assert_eq!(
-            claims.evict(PROJECT, 10, |found| matches!(found.part, Some(Part { number: 7 | 9, .. }))),
+            unrecorded.evict(PROJECT, 10, |found| matches!(found.part, Some(Part { number: 7 | 9, .. }))),
             [upload(7)]
         );
     }
 
     #[test]
     fn many_tiny_uploads_do_not_evict_those_of_a_colleague() {
-        let mut claims = Claims::default();
+        let mut unrecorded = Unrecorded::default();
         let first =
             Partial { project: PROJECT, user: Some(UserId(5)), uploader: None, digest: Digest([1; 32]), part: None };
         let tiny = |number| Partial { user: Some(UserId(6)), part: Some(Part { number, blob_bytes: None }), ..first };
-        claims.set_interrupted(first, 1000);
-        (0..INTERRUPTED_MAX as u64).for_each(|number| claims.set_interrupted(tiny(number), 1));
-        assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [tiny(0)]);
+        unrecorded.set_interrupted(first, 1000);
+        (0..INTERRUPTED_MAX as u64).for_each(|number| unrecorded.set_interrupted(tiny(number), 1));
+        assert_eq!(unrecorded.evict(PROJECT, u64::MAX, |_| true), [tiny(0)]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! What the current batch has learned about agents, from which it changes their trust levels and holdback.
 //!
-//! These *notes* last for one batch. An agent's *holdback* is its earnings that have not been released yet. A *probe*
-//! is a shard that an agent has failed, and that blames the agent if it succeeds elsewhere. An *arrival* is the
+//! This *pending work* lasts for one batch. An agent's *holdback* is its earnings that have not been released yet. A
+//! *rerun* is a shard that an agent has failed, and that blames the agent if it succeeds elsewhere. An *arrival* is the
 //! connection of an agent whose provider is suspended.
 
 use super::{Trust, TrustLevelChange};
@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, EventIndex, ShardId, TrustLevelRequested, TrustReason};
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct PendingWork {
     pub confirmed: BTreeSet<AgentId>,
     pub forfeits: Vec<AgentId>,
     /// Agents that have failed a shard which then succeeded elsewhere, each with the event that showed the success and
@@ -26,51 +26,51 @@ pub(super) struct Notes {
 }
 
 impl Trust {
-    pub(crate) fn clear_notes(&mut self) {
-        self.notes = Notes::default();
+    pub(crate) fn clear_pending_work(&mut self) {
+        self.pending_work = PendingWork::default();
     }
 
     /// Returns the agents that have had a result confirmed independently, which may release some of their holdback.
     pub(crate) fn confirmed(&self) -> &BTreeSet<AgentId> {
-        &self.notes.confirmed
+        &self.pending_work.confirmed
     }
 
     /// Returns the agents that forfeit their holdback, in the order of their verdicts.
     pub(crate) fn forfeits(&self) -> &[AgentId] {
-        &self.notes.forfeits
+        &self.pending_work.forfeits
     }
 
-    /// Returns the agents that a probe has blamed in this batch, with the reasons to quarantine them.
+    /// Returns the agents that a rerun has blamed in this batch, with the reasons to quarantine them.
     pub(crate) fn failing(&self) -> Vec<(AgentId, TrustReason)> {
-        self.notes.failing.iter().map(|(agent, (_, reason))| (*agent, *reason)).collect()
+        self.pending_work.failing.iter().map(|(agent, (_, reason))| (*agent, *reason)).collect()
     }
 
     /// Notes that an agent of a suspended provider has connected.
     pub(crate) fn note_arrival(&mut self, agent: AgentId, joined: EventIndex) {
-        self.notes.arrivals.insert(agent, joined);
+        self.pending_work.arrivals.insert(agent, joined);
     }
 
     pub(crate) fn arrivals(&self) -> Vec<AgentId> {
-        self.notes.arrivals.keys().copied().collect()
+        self.pending_work.arrivals.keys().copied().collect()
     }
 
     pub(crate) fn request_level(&mut self, e: &TrustLevelRequested, index: EventIndex) {
-        self.notes.requests.push((index, e.clone()));
+        self.pending_work.requests.push((index, e.clone()));
     }
 
     /// Returns the operators' requests of this batch, in order.
     pub(crate) fn requests(&self) -> Vec<TrustLevelRequested> {
-        self.notes.requests.iter().map(|(_, request)| request.clone()).collect()
+        self.pending_work.requests.iter().map(|(_, request)| request.clone()).collect()
     }
 
     /// Notes that an event bears on some agent's trust level.
     pub(crate) fn note_evidence(&mut self, index: EventIndex) {
-        self.notes.last_evidence = Some(index);
+        self.pending_work.last_evidence = Some(index);
     }
 
     /// Returns the last event of this batch that bears on any agent's trust level.
     pub(crate) fn last_evidence(&self) -> Option<EventIndex> {
-        self.notes.last_evidence
+        self.pending_work.last_evidence
     }
 
     /// Returns the record of a change that the current event makes to an agent's trust level, and that event's cause.
@@ -81,29 +81,32 @@ impl Trust {
         checks: &SpotChecks,
         now: Now,
     ) -> (TrustLevelChange, Option<EventIndex>) {
-        let notes = &self.notes;
-        let request =
-            notes.requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
+        let pending_work = &self.pending_work;
+        let request = pending_work
+            .requests
+            .iter()
+            .find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
         let last_dispute = || checks.last_dispute(agent);
-        // The cause is the note that matches `reason`: an operator's request, a probe or an arrival. Otherwise it is
-        // the batch's last event that bears on trust, or else the latest result in one of the agent's open disputes.
+        // The cause is the pending work that matches `reason`: an operator's request, a rerun or an arrival. Otherwise
+        // it is the batch's last event that bears on trust, or else the latest result in one of the agent's open
+        // disputes.
         let cause = if let Some((request_event, _)) = request {
             Some(*request_event)
-        } else if let Some((failure_event, failing_reason)) = notes.failing.get(&agent)
+        } else if let Some((failure_event, failing_reason)) = pending_work.failing.get(&agent)
             && *failing_reason == reason
         {
             Some(*failure_event)
         } else if reason == TrustReason::Suspended
-            && let Some(arrival_event) = notes.arrivals.get(&agent)
+            && let Some(arrival_event) = pending_work.arrivals.get(&agent)
         {
             Some(*arrival_event)
         } else {
-            notes.last_evidence.or_else(|| last_dispute().map(|disputed| disputed.received))
+            pending_work.last_evidence.or_else(|| last_dispute().map(|disputed| disputed.received))
         };
         // The evidence is the event and the shard that show a wrong result, if the reason rests on one.
         let evidence = match reason {
-            TrustReason::Suspended if notes.arrivals.contains_key(&agent) => None,
-            TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => notes.proof,
+            TrustReason::Suspended if pending_work.arrivals.contains_key(&agent) => None,
+            TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => pending_work.proof,
             TrustReason::Outvoted | TrustReason::Refuted => last_dispute()
                 .map(|disputed| (disputed.received, ShardId { job: disputed.lease.job, shard: disputed.lease.shard })),
             _ => None,

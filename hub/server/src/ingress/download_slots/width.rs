@@ -12,7 +12,7 @@ const WARM_UP_MAX: Duration = Duration::from_secs(10);
 const MEASURED_SECONDS: f64 = 2.0;
 /// The link is measured again after this long.
 const CYCLE: Duration = Duration::from_secs(30);
-/// Taking turns may cost the rest of the measured rate, and once the bytes of [`SLACK_SECONDS`].
+/// Limiting the slots may cost the rest of the measured rate, and once the bytes of [`SLACK_SECONDS`].
 const RATE_SHARE_MIN: f64 = 0.9;
 const SLACK_SECONDS: f64 = 0.5;
 /// What a download that has been paused may still have in buffers. It takes up the link without being counted.
@@ -40,7 +40,7 @@ pub(super) struct Width {
     measured: Throughput,
     /// Since the limit was last changed.
     current: Throughput,
-    /// How many bytes less have been sent than without turns.
+    /// How many bytes less have been sent than without slots.
     deficit: f64,
 }
 
@@ -112,7 +112,8 @@ mod tests {
     const STEP: Duration = Duration::from_millis(250);
     const MB: f64 = 1e6;
 
-    /// Sends 100 MB to each receiver over a link that they share evenly. All rates are in MB/s. Returns when each is done.
+    /// Sends 100 MB to each receiver over a link that they share evenly. All rates are in MB/s. Returns when each is
+    /// done.
     fn end_times(link_rate: f64, receiver_rates: &[f64]) -> Vec<f64> {
         let mut width = Width::default();
         let mut left = vec![100.0; receiver_rates.len()];

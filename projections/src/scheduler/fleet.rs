@@ -1,20 +1,21 @@
 //! All agents as the scheduler sees them, indexed by class and by their rank among those with room.
 //!
-//! A `Worker` is the scheduler's record of an agent. A *class* is a group of agents with the same capabilities, and
+//! A `FleetAgent` is the scheduler's record of an agent. A *class* is a group of agents with the same capabilities, and
 //! classes are numbered and reference-counted. An agent is *ready*, or has *room*, if it can take another lease. The
 //! index `ready` lists those agents by class and *rank*, a tuple that ends with the agent's ID, lowest (best) first.
 //! Searches of that index test `ResourceBounds`, which describe either one agent or a group that can be skipped.
 //!
-//! * A `Demand` is what a shard requires of its agent. Its *size* is its resources, and its *shape* is the demand
-//!   without CPUs, memory and disk space.
+//! * A `Demand` is what a shard requires of its agent. Its *size* is its resources, and its *requirement class* is the
+//!   demand without CPUs, memory and disk space.
 //! * An agent is *withheld* if it is kept free for a large shard that fits nowhere yet, so that smaller shards cannot
 //!   starve that one.
-//! * An agent is *barred* from a shard by its own record, for example because it keeps failing the job's tasks.
+//! * An agent is *excluded* from a job whose tasks it keeps failing, and *restricted* to verified work in a project
+//!   where it has been outvoted.
 //! * An agent's *window* is the number of short shards that it may hold without reserving anything for them.
 //! * An agent is *in grace* while it is disconnected and still holds leases.
 
-use super::worker::{Rank, Worker};
-use super::{AgentClass, Outvoted, Room};
+use super::fleet_agent::{FleetAgent, Rank};
+use super::{AgentClass, FreeCapacity, Outvoted};
 use crate::cluster::Now;
 use crate::collections::{Bound, CowMap, CowSet, Interner};
 use crate::demand::{Demand, Sharing};
@@ -66,8 +67,9 @@ impl ResourceBounds {
 
 /// The capacity of all agents.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub struct Workers {
-    workers: CowMap<AgentId, Worker>,
+pub struct Fleet {
+    #[serde(rename = "workers")]
+    agents: CowMap<AgentId, FleetAgent>,
     classes: Interner<AgentClass>,
     /// The number of each provider's agents in each class.
     provider_classes: CowMap<(ProviderId, u32), u32>,
@@ -90,20 +92,20 @@ pub struct Workers {
     pub(super) in_place_users: CowSet<UserId>,
 }
 
-impl_root!(Workers {
-    workers, provider_classes, ready, in_grace, allowed_providers, outvoted, trusted_providers, in_place_users;
+impl_root!(Fleet {
+    agents, provider_classes, ready, in_grace, allowed_providers, outvoted, trusted_providers, in_place_users;
     classes, ready_counts
 });
 
-impl Index<AgentId> for Workers {
-    type Output = Worker;
+impl Index<AgentId> for Fleet {
+    type Output = FleetAgent;
 
-    fn index(&self, id: AgentId) -> &Worker {
-        self.workers.get(&id).expect("every enrolled agent has a worker")
+    fn index(&self, id: AgentId) -> &FleetAgent {
+        self.agents.get(&id).expect("every enrolled agent is in the fleet")
     }
 }
 
-impl Workers {
+impl Fleet {
     /// Returns the classes of agents that have connected, including recent ones that no agent is in any more.
     pub fn classes(&self) -> impl Iterator<Item = &AgentClass> {
         self.classes.iter().map(|(_, class)| class)
@@ -127,7 +129,7 @@ impl Workers {
             && self.refusal(id, demand).is_none()
     }
 
-    /// Returns whether [`Workers::meets`] would hold for a new agent of a provider's pool.
+    /// Returns whether [`Fleet::meets`] would hold for a new agent of a provider's pool.
     pub(crate) fn would_meet(&self, provider: ProviderId, offer: &Capabilities, cpus: u32, demand: &Demand) -> bool {
         let class = AgentClass::of(offer, provider, offer.commands.named_owner());
         offer.resources(cpus).covers(demand.resources())
@@ -135,19 +137,19 @@ impl Workers {
             && self.class_refusal(&class, demand).is_none()
     }
 
-    /// Returns whether [`Workers::meets`] holds for any agent.
+    /// Returns whether [`Fleet::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
         let depends_only_on_class = demand.resources() == Resources::one_cpu(0) && demand.consent.is_none();
         self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
-            && (depends_only_on_class || self.workers.keys().any(|id| self.meets(*id, demand)))
+            && (depends_only_on_class || self.agents.keys().any(|id| self.meets(*id, demand)))
     }
 
     /// Returns whether a project allows an agent to run its tasks, and the agent has had `first_job` or a newer job.
     pub fn may_have_run_tasks(&self, id: AgentId, project: ProjectId, first_job: JobId) -> bool {
-        let worker = &self[id];
-        worker.offers_commands
-            && self.allowed_providers.contains(&(project, worker.provider))
-            && worker.jobs.is_some_and(|(_, newest)| newest >= first_job)
+        let agent = &self[id];
+        agent.offers_commands
+            && self.allowed_providers.contains(&(project, agent.provider))
+            && agent.jobs.is_some_and(|(_, newest)| newest >= first_job)
     }
 
     pub(crate) fn any_ready(&self) -> bool {
@@ -171,7 +173,9 @@ impl Workers {
 
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
-        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !self.is_barred(*id, demand) && is_eligible(*id);
+        let fits = |(.., id): &Rank| {
+            self[*id].room_for(demand) > 0 && !self.is_excluded_or_restricted(*id, demand) && is_eligible(*id)
+        };
         let size = demand.resources();
         let best_of = |class| self.search(class, |bounds| bounds.free_max.covers(size)).find(fits);
         self.ready_classes(demand, u32::MAX).filter_map(best_of).collect()
@@ -188,44 +192,55 @@ impl Workers {
         self.ready.search(ranks, may_match).map(|((_, rank), _)| *rank)
     }
 
-    /// Returns whether an agent with room is in a class that could run this shape, now or once its GPUs are free.
-    pub(crate) fn any_ready_for(&self, shape: &Demand) -> bool {
-        self.ready_classes(shape, ANY_FREE_GPU).next().is_some()
+    /// Returns whether an agent with room is in a class that could run this requirement class, now or once its GPUs are
+    /// free.
+    pub(crate) fn any_ready_for(&self, requirement_class: &Demand) -> bool {
+        self.ready_classes(requirement_class, ANY_FREE_GPU).next().is_some()
     }
 
-    /// Returns the sizes of one shape for which an agent has room now, or for which one could be withheld. A search of
-    /// the queue can skip any work that is larger.
+    /// Returns the sizes of one requirement class for which an agent has room now, or for which one could be withheld.
+    /// A search of the queue can skip any work that is larger.
     ///
     /// `blocked` has the sizes for which agents are withheld already. No agent that could run one of those is withheld
-    /// for later work of the same shape, which has to wait until it is first in line.
-    pub(crate) fn room(&self, shape: &Demand, withheld: &BTreeSet<AgentId>, blocked: &[Resources]) -> Room {
-        let room = RefCell::new(Room::default());
+    /// for later work of the same requirement class, which has to wait until it is first in line.
+    pub(crate) fn free_capacity(
+        &self,
+        requirement_class: &Demand,
+        withheld: &BTreeSet<AgentId>,
+        blocked: &[Resources],
+    ) -> FreeCapacity {
+        let free_capacity = RefCell::new(FreeCapacity::default());
         // An agent that could be withheld offers its whole capacity, and any other only what it has free.
         let offered_size =
             |bounds: &ResourceBounds| if bounds.suits_any(blocked) { bounds.free_max } else { bounds.capacity_max };
-        // The search skips the agents that offer nothing beyond the sizes found so far. It reads `room` while the loop
-        // adds to it, which is why that is a `RefCell`.
-        let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offered_size(bounds));
-        for (.., id) in self.ready_classes(shape, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room)) {
-            let worker = &self[id];
-            if worker.lease_room(shape.consent.is_some()) == 0 || self.is_barred(id, shape) {
+        // The search skips the agents that offer nothing beyond the sizes found so far. It reads `free_capacity` while
+        // the loop adds to it, which is why that is a `RefCell`.
+        let adds_room = |bounds: &ResourceBounds| !free_capacity.borrow().fits(offered_size(bounds));
+        for (.., id) in
+            self.ready_classes(requirement_class, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room))
+        {
+            let agent = &self[id];
+            if agent.leases_left(requirement_class.consent.is_some()) == 0
+                || self.is_excluded_or_restricted(id, requirement_class)
+            {
                 continue;
             }
-            let bounds = ResourceBounds::of(&(worker.free(), worker.capacity));
-            // Skip an agent that can neither be withheld for this shape nor take a shard of it now. Its free resources
-            // do not settle the latter, because a shard that has to run alone needs an entirely idle agent.
-            if bounds.suits_any(blocked) && worker.room_for(shape) == 0 {
+            let bounds = ResourceBounds::of(&(agent.free(), agent.capacity));
+            // Skip an agent that can neither be withheld for this requirement class nor take a shard of it now. Its
+            // free resources do not settle the latter, because a shard that has to run alone needs an entirely idle
+            // agent.
+            if bounds.suits_any(blocked) && agent.room_for(requirement_class) == 0 {
                 continue;
             }
             if !withheld.contains(&id) {
-                room.borrow_mut().add(offered_size(&bounds));
-            } else if shape.sharing == Sharing::Prefetched {
+                free_capacity.borrow_mut().add(offered_size(&bounds));
+            } else if requirement_class.sharing == Sharing::Prefetched {
                 // A withheld agent still takes short shards that fit one CPU's share, because they reserve nothing.
-                let per_cpu = worker.capacity.divided_by(worker.capacity.cpus.into());
-                room.borrow_mut().add(per_cpu.at_most(worker.free()));
+                let per_cpu = agent.capacity.divided_by(agent.capacity.cpus.into());
+                free_capacity.borrow_mut().add(per_cpu.at_most(agent.free()));
             }
         }
-        room.into_inner()
+        free_capacity.into_inner()
     }
 
     /// Returns the eligible agents that are closest to having room for `count` shards that do not fit now.
@@ -244,7 +259,9 @@ impl Workers {
         let size = demand.resources();
         let is_large_enough = |bounds: &ResourceBounds| bounds.capacity_max.covers(size) && !bounds.suits_any(blocked);
         let is_suitable = |id: &AgentId| {
-            self[*id].lease_room(demand.consent.is_some()) > 0 && !self.is_barred(*id, demand) && is_eligible(*id)
+            self[*id].leases_left(demand.consent.is_some()) > 0
+                && !self.is_excluded_or_restricted(*id, demand)
+                && is_eligible(*id)
         };
         let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
         let mut agents: Vec<AgentId> = self.ready_classes(demand, ANY_FREE_GPU).flat_map(best_of).collect();
@@ -282,18 +299,19 @@ impl Workers {
     }
 
     pub(crate) fn enrol(&mut self, id: AgentId, provider: ProviderId, lease_limit: u32, index: EventIndex) {
-        let worker = Worker { reliability_permille: 1000, freed_by: index, provider, lease_limit, ..Worker::default() };
-        self.workers.insert(id, worker);
+        let agent =
+            FleetAgent { reliability_permille: 1000, freed_by: index, provider, lease_limit, ..FleetAgent::default() };
+        self.agents.insert(id, agent);
     }
 
     pub(crate) fn set_pooled(&mut self, id: AgentId) {
-        self.update(id, |worker| worker.is_pooled = true);
+        self.update(id, |agent| agent.is_pooled = true);
     }
 
     /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
-        let Worker { provider, class: old_class, claimant, .. } = &self[e.agent];
-        let new_class = AgentClass::of(&e.capabilities, *provider, *claimant);
+        let FleetAgent { provider, class: old_class, registered_owner, .. } = &self[e.agent];
+        let new_class = AgentClass::of(&e.capabilities, *provider, *registered_owner);
         // The agent's old class no longer counts if the agent was its only member.
         let remaining_classes = self
             .provider_classes
@@ -308,7 +326,7 @@ impl Workers {
 
     /// Takes an agent out of the class of its last session.
     fn leave_class(&mut self, id: AgentId) {
-        let Worker { provider, class: Some(class), .. } = self[id] else { return };
+        let FleetAgent { provider, class: Some(class), .. } = self[id] else { return };
         self.classes.release(class);
         let count = self.provider_classes.get_or_default((provider, class));
         *count -= 1;
@@ -318,17 +336,17 @@ impl Workers {
     }
 
     fn enter_class(&mut self, id: AgentId, capabilities: &Capabilities) {
-        let Worker { provider, claimant, .. } = self[id];
-        let class = self.classes.acquire(AgentClass::of(capabilities, provider, claimant));
+        let FleetAgent { provider, registered_owner, .. } = self[id];
+        let class = self.classes.acquire(AgentClass::of(capabilities, provider, registered_owner));
         self.ready_counts.resize(self.classes.len() as usize, 0);
         self.leave_class(id);
         *self.provider_classes.get_or_default((provider, class)) += 1;
-        self.update(id, |worker| worker.class = Some(class));
+        self.update(id, |agent| agent.class = Some(class));
     }
 
     /// Records that a user vouches for an agent, which has these `capabilities` if it has ever connected.
     pub(crate) fn set_owner(&mut self, id: AgentId, user: UserId, capabilities: &Capabilities) {
-        self.update(id, |worker| worker.claimant = Some(user));
+        self.update(id, |agent| agent.registered_owner = Some(user));
         self.in_place_users.set_member(user, true);
         if self[id].class.is_some() {
             self.enter_class(id, capabilities);
@@ -343,89 +361,89 @@ impl Workers {
         let at = now.clocks();
         self.disconnect(e.agent, now.elapsed);
         self.enter_class(e.agent, &e.capabilities);
-        self.update(e.agent, |worker| {
-            worker.is_connected = true;
-            worker.is_draining = false;
-            worker.freed_by = index;
+        self.update(e.agent, |agent| {
+            agent.is_connected = true;
+            agent.is_draining = false;
+            agent.freed_by = index;
             // `cpu_time` tracks how much CPU time the agent can bill. Taking nothing from it adds the time so far at
             // the old number of CPUs, before that number changes.
-            worker.cpu_time.take(0, worker.capacity.cpus, at);
-            worker.set_time_left(e.capabilities.time_left, now.elapsed);
-            worker.capacity = e.capabilities.resources(e.cpus);
-            worker.offers_commands = !e.capabilities.commands.projects.is_empty();
-            worker.window = worker.window.max(worker.window_min());
+            agent.cpu_time.take(0, agent.capacity.cpus, at);
+            agent.set_time_left(e.capabilities.time_left, now.elapsed);
+            agent.capacity = e.capabilities.resources(e.cpus);
+            agent.offers_commands = !e.capabilities.commands.projects.is_empty();
+            agent.window = agent.window.max(agent.window_min());
         });
     }
 
     pub(super) fn disconnect(&mut self, id: AgentId, now: Elapsed) {
-        self.update(id, |worker| {
-            if worker.is_connected {
-                worker.disconnected_at = now;
+        self.update(id, |agent| {
+            if agent.is_connected {
+                agent.disconnected_at = now;
             }
-            worker.is_connected = false;
+            agent.is_connected = false;
         });
     }
 
     pub(super) fn forget(&mut self, id: AgentId) {
         self.leave_class(id);
         self.outvoted.retain(|(_, agent), _| *agent != id);
-        let worker = self.workers.remove(&id).expect("every enrolled agent has a worker");
-        assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
+        let record = self.agents.remove(&id).expect("every enrolled agent is in the fleet");
+        assert!(!record.is_connected && record.leases == 0, "only idle, offline agents may be forgotten");
     }
 
     /// Returns the CPU time that an agent claims, capped at the unpaid time that its CPUs can have provided.
     pub(crate) fn take_cpu_time(&mut self, id: AgentId, cpu_ms: u64, at: Clocks) -> u64 {
-        let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
-        worker.cpu_time.take(cpu_ms, worker.capacity.cpus, at)
+        let agent = self.agents.get_mut(&id).expect("every enrolled agent is in the fleet");
+        agent.cpu_time.take(cpu_ms, agent.capacity.cpus, at)
     }
 
     pub(crate) fn set_draining(&mut self, id: AgentId, is_draining: bool) {
-        self.update(id, |worker| worker.is_draining = is_draining);
+        self.update(id, |agent| agent.is_draining = is_draining);
     }
 
     pub(crate) fn observe(&mut self, seen: &Observation) {
-        self.update(seen.agent, |worker| {
-            worker.link = seen.link;
-            worker.load_permille = seen.load_permille;
+        self.update(seen.agent, |agent| {
+            agent.link = seen.link;
+            agent.load_permille = seen.load_permille;
         });
     }
 
     /// Adopts what follows from an agent's trust level.
     pub(crate) fn set_trust(&mut self, id: AgentId, lease_limit: u32, is_suspect: bool) {
-        self.update(id, |worker| {
-            worker.lease_limit = lease_limit;
-            worker.is_suspect = is_suspect;
-            worker.window = worker.window.max(worker.window_min());
+        self.update(id, |agent| {
+            agent.lease_limit = lease_limit;
+            agent.is_suspect = is_suspect;
+            agent.window = agent.window.max(agent.window_min());
         });
     }
 
-    /// Changes a worker, and keeps the indexes in step.
-    pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut Worker)) {
-        let worker = self.workers.get_mut(&id).expect("every enrolled agent has a worker");
-        let is_in_grace = |worker: &Worker| !worker.is_connected && worker.leases > 0;
-        let was_in_grace = is_in_grace(worker);
-        let old_ready = worker.ready;
-        let old_class = worker.class;
-        let old_gpu_permille = worker.reserved.gpu_permille;
-        let old_resources = (worker.reserved, worker.capacity);
-        change(worker);
+    /// Changes an agent's record, and keeps the indexes in step.
+    pub(super) fn update(&mut self, id: AgentId, change: impl FnOnce(&mut FleetAgent)) {
+        let agent = self.agents.get_mut(&id).expect("every enrolled agent is in the fleet");
+        let is_in_grace = |agent: &FleetAgent| !agent.is_connected && agent.leases > 0;
+        let was_in_grace = is_in_grace(agent);
+        let old_ready = agent.ready;
+        let old_class = agent.class;
+        let old_gpu_permille = agent.reserved.gpu_permille;
+        let old_resources = (agent.reserved, agent.capacity);
+        change(agent);
         // Keep the window within the cap of the agent's trust level, which does not apply to tasks.
-        let lease_limit = if worker.takes_tasks() { u32::MAX } else { worker.lease_limit };
-        worker.window = worker.window.min(lease_limit).min(worker.window_max());
-        if is_in_grace(worker) != was_in_grace {
+        let lease_limit = if agent.takes_tasks() { u32::MAX } else { agent.lease_limit };
+        agent.window = agent.window.min(lease_limit).min(agent.window_max());
+        if is_in_grace(agent) != was_in_grace {
             self.in_grace.set_member(id, !was_in_grace);
         }
-        let rank = if worker.free_leases() > 0 { Some(worker.compute_rank(id)) } else { None };
+        let rank = if agent.free_leases() > 0 { Some(agent.compute_rank(id)) } else { None };
         // Stop here if the agent's entry in `ready` would stay the same.
         if rank == old_ready.map(|(_, rank)| rank)
-            && worker.class == old_class
-            && (worker.reserved, worker.capacity) == old_resources
+            && agent.class == old_class
+            && (agent.reserved, agent.capacity) == old_resources
         {
             return;
         }
         // Remove the old entry from `ready`. If the agent had GPUs in use, it was listed under a class with fewer GPUs,
         // and the entry held a reference to that class, which has to be released.
-        if let Some((class, rank)) = worker.ready.take() {
+        if let Some((class, rank)) = agent.ready.take() {
             self.ready.remove(&(class, rank));
             self.ready_counts[class as usize] -= 1;
             if old_gpu_permille > 0 {
@@ -433,13 +451,13 @@ impl Workers {
             }
         }
         // If the agent has room, list it again. With GPUs in use, it goes under a class that has only its free GPUs.
-        if let (Some(rank), Some(mut class)) = (rank, worker.class) {
-            if worker.reserved.gpu_permille > 0 {
-                class = self.classes.acquire(self.classes[class].with_free_gpus(worker.free().gpu_permille));
+        if let (Some(rank), Some(mut class)) = (rank, agent.class) {
+            if agent.reserved.gpu_permille > 0 {
+                class = self.classes.acquire(self.classes[class].with_free_gpus(agent.free().gpu_permille));
                 self.ready_counts.resize(self.classes.len() as usize, 0);
             }
-            worker.ready = Some((class, rank));
-            self.ready.insert((class, rank), (worker.free(), worker.capacity));
+            agent.ready = Some((class, rank));
+            self.ready.insert((class, rank), (agent.free(), agent.capacity));
             self.ready_counts[class as usize] += 1;
         }
     }

@@ -1,15 +1,15 @@
-//! Each of a machine's unsettled tasks has a claim by that machine, and each result that awaits a verdict is among the
-//! unsettled tasks of exactly one machine. No rule would otherwise come back to it.
+//! Each of a machine's unsettled tasks has an outcome reported by that machine, and each result that awaits a verdict
+//! is among the unsettled tasks of exactly one machine. No rule would otherwise come back to it.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::ShardIndex;
 use std::collections::BTreeSet;
 
-pub struct ClaimsAreTracked;
+pub struct OutcomesAreTracked;
 
-impl Invariant for ClaimsAreTracked {
+impl Invariant for OutcomesAreTracked {
     fn name(&self) -> &'static str {
-        "claims_are_tracked"
+        "outcomes_are_tracked"
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
@@ -20,7 +20,9 @@ impl Invariant for ClaimsAreTracked {
             for agent in records.watched_in(id) {
                 for &task in records.unsettled(id, agent) {
                     let has_reports = work.history(task).reports.of(agent).is_some();
-                    ensure(has_reports, || format!("{id}.{task} is unsettled for {agent}, which has no claim"))?;
+                    ensure(has_reports, || {
+                        format!("{id}.{task} is unsettled for {agent}, which has reported no outcome")
+                    })?;
                     ensure(unsettled.insert(task), || format!("{id}.{task} is unsettled twice"))?;
                 }
             }
