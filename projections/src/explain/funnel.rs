@@ -25,9 +25,10 @@ enum Readiness {
 }
 
 impl Explainer<'_> {
-    /// Adds what takes a scan of all agents to the reason why a shard is pending, unless the agents have no part in it.
+    /// Completes the explanation of a pending shard with the funnel, a list of agents, and requirements to relax.
     ///
-    /// It adds the funnel, a list of agents, and suggestions for requirements to relax.
+    /// These take a scan of all agents, and show which of them meet the shard's requirements. They are left out if the
+    /// shard waits for a reason that has nothing to do with its requirements.
     pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, audience: Audience) {
         use Reason::*;
         let job = &self.jobs[id.job];

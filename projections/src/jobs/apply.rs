@@ -156,7 +156,9 @@ impl Jobs {
                 self.update(dependent, |job| {
                     job.awaited = job.awaited.iter().copied().filter(|job| *job != id).collect()
                 });
+                // Make this event part of the dependent job's history.
                 self.touch(dependent, now);
+                // If that was its last dependency, the job is now due for planning.
                 self.index_first_effect(dependent);
             } else {
                 self.dependencies.set_unmet(dependent, Unmet { dependency: id, state, ended: now.index });

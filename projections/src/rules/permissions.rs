@@ -99,12 +99,13 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
         let scope = scopes.iter().find(|scope| !by.has(**scope))?;
         Some(format!("that concerns a key with the scope `{scope}`, which this one lacks"))
     };
-    // Acting as an operator's user, or removing them, is as powerful as their keys.
+    // Acting as a user, or removing one, needs every scope that any of that user's keys has.
     let missing_scope_of_user = |user: UserId| {
         let mut keys = world.tenants.users().keys_of(user).filter(|(_, key)| key.is_live(at));
         keys.find_map(|(_, key)| missing_scope_in(&key.scopes))
     };
     match event {
+        // The cluster's operator may do anything. The rules below are for everyone else, such as a project's admin.
         _ if by.has(Scope::ClusterAdmin) => None,
         Event::KeyCreated(e) => {
             // An invitation's expiry does not limit the key that it turns into.
@@ -115,19 +116,19 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
                 return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
             }
             let other_user = if e.user == by.user { None } else { e.user };
-            // Nobody may create a key for another active user. An administrator could use it to impersonate that user,
-            // even after being removed.
+            // Refuse a key for another user who already has one. Its creator could impersonate that user with it, even
+            // after being removed from the project.
             if other_user.is_some_and(|user| world.tenants.users().is_active(user, at)) {
                 return Some(
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
                 );
             }
-            // Such a key would still work once the user has joined.
+            // Likewise for a user who has only been invited so far, because the key would still work after they join.
             if !e.is_invitation && other_user.is_some_and(|user| world.tenants.users().is_invited(user, at)) {
                 return Some("that user has been invited, and gets a key by accepting the invitation".into());
             }
-            // A key of such a user can run commands in that user's own account on a machine, or read their stored
-            // environments.
+            // Some users run jobs in place, which means in their own account and folder on a machine. A key for one of
+            // them would give access to that account.
             if other_user.is_some_and(|user| world.scheduler.fleet().runs_in_place(user)) {
                 return Some("that user runs jobs in place, so only an operator can give them a new key".into());
             }

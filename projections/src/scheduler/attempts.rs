@@ -79,9 +79,11 @@ impl Meter {
     fn add(&mut self, attempt: &Observed, sign: i64) {
         let cpus = sign * i64::from(attempt.cpus);
         // The number of CPUs whose billed time keeps growing: those of a running program, or one for a build.
+        // Several attempts can wait for one build, and only the one that has reserved its memory pays for it.
+        let pays_for_build = attempt.build_memory_bytes.is_some();
         let running_cpus = match attempt.phase {
             Phase::Running => cpus,
-            Phase::Building if attempt.build_memory_bytes.is_some() => sign,
+            Phase::Building if pays_for_build => sign,
             _ => 0,
         };
         // The time that the attempt had spent on a build by its report counts as one CPU.

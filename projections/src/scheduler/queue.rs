@@ -425,13 +425,16 @@ impl Queue {
         search.progress.iter().filter(may_start).filter_map(first_with_progress).min()
     }
 
-    /// Returns the entries of a list that fit into `free_capacity`, from this virtual time and job on.
+    /// Returns the entries of one [`List`] (an owner's entries of one requirement class and progress) that fit into
+    /// `free_capacity`, from this virtual time and job on.
     fn listed(
         &self,
         list: List,
         (time, job): (u128, JobId),
         free_capacity: &FreeCapacity,
     ) -> impl Iterator<Item = &Key> {
+        // The range runs from the lowest possible key at that time and job, to a time that no entry has. The search
+        // skips each subtree whose smallest entry does not fit.
         let first_entry = QueueEntry::Retries { stage: 0, are_suspect: false, stay_min: DurationMs(0) };
         let keys = (list, time, job, first_entry)..=(list, u128::MAX, JobId(0), QueueEntry::Untouched);
         self.entries.search(keys, |Smallest(size)| free_capacity.fits(*size)).map(|(key, _)| key)

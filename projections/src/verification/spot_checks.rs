@@ -293,6 +293,7 @@ impl SpotChecks {
             self.waiting.remove(&(old, job, shard));
         }
         self.waiting.insert((now.elapsed.after(delay), job, shard));
+        // Explanations name this event as the cause of the check's next assignment.
         check.origin = now.index;
         Some(check)
     }

@@ -164,7 +164,7 @@ impl TrackRecords {
         record.contradiction_count > usual_max + margin
     }
 
-    /// Changes a record, and keeps the indexes in step.
+    /// Changes an agent's record for a job, and updates the job's norm by the difference.
     pub(crate) fn update<T>(&mut self, job: JobId, agent: AgentId, change: impl FnOnce(&mut TrackRecord) -> T) -> T {
         let record = self.records.get_or_default((job, agent));
         let old = record.summary();
@@ -173,7 +173,10 @@ impl TrackRecords {
         let norm = self.norms.get_or_default(job);
         norm.successes = norm.successes - old.successes + new.successes;
         norm.contradictions = norm.contradictions - old.contradictions + new.contradictions;
-        self.watched.set_member((job, agent), !record.unsettled.is_empty() || record.excluded_until.is_some());
+        // Index the records that the rules will have to look at again: to give a verdict on the agent's reports, or to
+        // end its exclusion from the job.
+        let awaits_decision = !record.unsettled.is_empty() || record.excluded_until.is_some();
+        self.watched.set_member((job, agent), awaits_decision);
         outcome
     }
 

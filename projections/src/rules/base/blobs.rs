@@ -48,7 +48,8 @@ impl World {
     /// Returns what an agent may still upload under a lease, or `None` if it has no access.
     ///
     /// An earlier upload of `digest` is not counted, so that it can be retried. All others count even if the project
-    /// already had the blob, because a difference would reveal a spot check.
+    /// already had the blob. Otherwise an agent could tell from its remaining limit that someone else had produced the
+    /// same output, and so that its shard was a spot check: a recomputation of another agent's result.
     pub fn upload_limit(
         &self,
         agent: AgentId,

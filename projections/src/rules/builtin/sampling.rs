@@ -55,7 +55,8 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
         }
         return;
     }
-    // Unless the results are merely summed, remember them, so that they can be checked if the job fails later.
+    // If the job goes on to compute with these results, a wrong one can make it fail later. Remember them, so that they
+    // can be checked then. That is not needed for results that are only added to a total.
     if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
         for result in whole_results.clone() {
             world.verification.spot_checks_mut().add_unconfirmed(*result);

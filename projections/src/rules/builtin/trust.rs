@@ -145,10 +145,12 @@ pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u
     let is_sibling = |other: &Agent| other.provider == provider && !other.anchor;
     let connected = || world.agents.connected().filter(|id| is_sibling(&world.agents[*id]));
     // A strike is a proof against one of the provider's agents. The more of its agents have had a result confirmed, the
-    // more strikes it is allowed.
+    // more strikes it is allowed. `SUSPECTS_MAX` bounds the work and the events of this batch. Siblings beyond that
+    // many are not quarantined now.
     let confirmed_agent_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
     let has_too_many_strikes = strikes as usize >= STRIKES_MAX + confirmed_agent_count / AGENTS_PER_STRIKE;
-    // An agent that is already suspect is affected only if it now has to be suspended, and can still get leases.
+    // A sibling in good standing is always affected. One that is quarantined already is affected only by a suspension,
+    // which takes away the leases that it is still allowed.
     let is_affected = |id: &AgentId| !trust[*id].is_suspect() || has_too_many_strikes && trust[*id].lease_limit() > 0;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
     let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;

@@ -93,7 +93,8 @@ pub fn admissions(d: &mut Decider<'_>) {
 
 /// Funds the waiting stages that their projects can now afford, and fails those that may wait no longer.
 pub fn fund_waiting(d: &mut Decider<'_>) {
-    // A project is listed as fundable if its first waiting job can now be funded, or has nothing left to wait for.
+    // A project is listed as fundable if there is something to decide about its first waiting job. Either the credits
+    // are there now, or they are not and the job may not wait for them, in which case the job fails.
     while let Some(project) = d.world.jobs.first_fundable_project()
         && !d.is_full()
     {

@@ -147,12 +147,14 @@ fn would_start_sooner(world: &World, lease: LeaseId, grant: &Grant, holder: Agen
     let remaining_us = download_us.abs_diff(elapsed_us);
     let overdue_us = elapsed_us.saturating_sub(download_us);
     // The holder's delay may be due to installing the job's software. Assume the same delay for the target, unless it
-    // has just worked on this job and so has the software ready.
+    // has just worked on this job and so has the software ready. Even a prompt setup takes a moment.
     let setup_us = if fleet[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
     let target_start_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * fleet[target].link.delay_ms());
-    // A short task on an agent that is already working on its job has probably started, although no report says so yet.
-    let is_about_to_start = job.task_times().are_short() && fleet[holder].last_job == Some(id);
-    let remaining_us = if is_about_to_start { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
+    // The estimate can be close to 0, although the holder has reported that it is still fetching. Give it a floor, so
+    // that a clearly faster target can still win. The exception is a short task on an agent that is already working on
+    // its job: that task has probably started since the report.
+    let has_probably_started = job.task_times().are_short() && fleet[holder].last_job == Some(id);
+    let remaining_us = if has_probably_started { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
     target_start_us < remaining_us / 2
 }
