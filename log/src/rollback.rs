@@ -81,7 +81,7 @@ impl Record {
         };
         let parts = bytes.split_last_chunk::<{ blake3::OUT_LEN }>();
         let intact = parts.filter(|(body, checksum)| blake3::hash(body).as_bytes() == *checksum);
-        let record = intact.and_then(|(body, _)| from_bytes(body, "the witness record").ok());
+        let record = intact.and_then(|(body, _)| from_bytes(body, "the stored counts").ok());
         Ok(record.unwrap_or_else(|| {
             tracing::warn!(file = STORED_COUNTS_FILE, "ignoring a corrupt record of what the other nodes have stored");
             Record::default()
@@ -167,7 +167,7 @@ impl RollbackDetector {
         let entries = self.store.end();
         if entries < stored && !std::mem::replace(&mut self.lock().is_repairing, true) {
             tracing::warn!(
-                node = %self.node, entries, acknowledged = stored, witness = %peer,
+                node = %self.node, entries, acknowledged = stored, seen_by = %peer,
                 "this node's data was rolled back; it will not vote until it has caught up with a leader. If a \
                  majority of the nodes was rolled back or lost, see `forge hub recover --help`"
             );

@@ -378,12 +378,14 @@ impl Agents {
                 self.losses.note_connection(lost, now);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
+                // A drain outlasts a session, so an agent cannot lift it by reconnecting.
                 let draining = agent.drain.is_some();
                 agent.session =
                     Some(Session { node: e.node, cpus: e.cpus, draining, is_shutting_down: false, joined: index });
                 agent.lost = None;
                 agent.incompatibility = None;
                 agent.capabilities = e.capabilities.clone();
+                // An anchor counts only from its first session, and not from its enrolment.
                 let is_anchor = agent.anchor;
                 self.anchors.set_member(e.agent, is_anchor);
                 self.sessions.insert((e.node, e.agent));
@@ -415,6 +417,8 @@ impl Agents {
             uses_max: Some(1),
             token_digest: e.token_digest,
         };
+        // The token and the machine both get this event's index as their ID, which is how an enrolling agent is matched
+        // to its machine. The token needs no expiry, because it is removed when the machine ends.
         self.enrolments.create(now.index, &token);
         self.pools.add_machine(e.pool, now);
     }
@@ -442,6 +446,7 @@ impl Agents {
 
     /// Removes an agent from the state, with its entries in the indexes. The agent must be offline and not an anchor.
     pub(crate) fn forget(&mut self, id: AgentId) {
+        // A pause of all leases must not go on waiting for this agent to return.
         self.end_loss(id);
         let agent = self.agents.remove(&id).expect("only enrolled agents are forgotten");
         self.by_key.remove(&agent.public_key);

@@ -373,6 +373,7 @@ impl Cluster {
                 }
                 self.leader = Some(Leader { node: e.node, term: e.term, started: index });
                 self.versions.record_leader(e);
+                // The node may have been reported as lost, but it is evidently running if it leads.
                 self.mark_reachable(e.node);
             }
             Event::NodeInvited(e) => {

@@ -55,9 +55,11 @@ pub fn first_batch(
     adapters: &dyn Adapters,
 ) -> Result<EventBatch, Rejection> {
     let node = NodeId(1);
+    // IDs are event indexes, so `PROJECT` and `ADMIN_KEY` depend on the order of these facts.
     let facts = vec![
         NodeAdmitted { node, invite: None, addresses: genesis.addresses.clone(), public_key: genesis.public_key }
             .into(),
+        // The first node leads in term 1.
         leader_started(node, 1).into(),
         prices(adapters).into(),
         ProjectCreated { name: DEFAULT_PROJECT.into(), quota: None, weight: 100 }.into(),

@@ -95,9 +95,9 @@ pub async fn save(rollback_detector: Arc<RollbackDetector>, files: Arc<dyn Files
         if record != saved {
             let files = files.clone();
             let copy = record.clone();
-            match executor.offload("forge-witness", move || copy.save(&*files)).await {
+            match executor.offload("forge-stored-counts", move || copy.save(&*files)).await {
                 Ok(()) => saved = record,
-                Err(error) => tracing::debug!(%error, "failed to save the witness record; will retry"),
+                Err(error) => tracing::debug!(%error, "failed to save the stored counts; will retry"),
             }
         }
     }

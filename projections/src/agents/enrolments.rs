@@ -162,6 +162,7 @@ impl Enrolments {
         let enrolment = self.enrolment_mut(id);
         enrolment.use_count += 1;
         let is_reusable = enrolment.is_reusable();
+        // Only a reusable token has to stay in the state for its agents, so only such a token counts them.
         if is_reusable {
             enrolment.agent_count += 1;
         }

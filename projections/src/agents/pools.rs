@@ -281,6 +281,7 @@ impl Pools {
 
     /// Creates or updates a pool, and keeps its poll for this batch to answer.
     pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) {
+        // A pool that polls for the first time gets the index of this event as its ID.
         let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
         // A new pool starts as an empty record, which the update fills in.
         self.pools.get_or_default(id);
@@ -378,6 +379,7 @@ impl Pools {
         let machine = self.machines.remove(&(e.pool, e.machine)).expect("only known machines end");
         self.owners.remove(&e.machine);
         self.update(e.pool, |pool| {
+            // A machine with an agent stopped counting as pending when that agent enrolled.
             if machine.agent.is_none() {
                 pool.pending_count -= 1;
             }
@@ -412,6 +414,7 @@ fn check_bounds(e: &PoolPolled) -> Admitted {
     let PoolSpec { runner, engine, fingerprint, gpu, region, kinds, commands, .. } = &e.spec;
     check_name("/name", &e.name)?;
     check_name("/runner", runner)?;
+    // A pool's spec lists no software, so that list is empty.
     let are_names_valid =
         super::are_bounded([engine, fingerprint].into_iter().chain(gpu).chain(region), &[], kinds, commands);
     let is_valid_list =

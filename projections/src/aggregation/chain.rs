@@ -238,6 +238,7 @@ impl ResultChains {
     ///
     /// `tasks` is the adapter of the job, if the job runs the client's own programs.
     pub(crate) fn append(&mut self, e: &ResultReceived, tasks: Option<&dyn TaskAdapter>, deadline: Deadline, now: Now) {
+        // The decisions of this batch take the results from this queue, and accept or reject each.
         self.pending_work
             .undecided
             .extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
@@ -354,6 +355,7 @@ impl ResultChains {
         } else {
             chain.unsigned.drain(..count).collect()
         };
+        // The earliest deadline may have been that of a result which is now signed.
         self.refresh_deadline(e.agent);
         signed
     }

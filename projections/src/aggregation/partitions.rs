@@ -182,6 +182,7 @@ impl Accumulators {
                 Some(((entry_stage, number), partition)) if *entry_stage == stage => (number, partition),
                 _ => self.partitions.of(stage).next()?,
             };
+        // The search has wrapped around to the agent's own partition if that is the only one.
         if own_number == Some(*number) { None } else { Some(&partition.accumulator) }
     }
 
@@ -250,6 +251,7 @@ impl Accumulators {
             contribution.shard_count += shards.len() as u64;
         }
         contribution.unchecked_count += shards.len() as u64;
+        // A `partition_count` of 1 means that the stage has no partitions, and keeps all results in `shared`.
         let accumulator = if self.stages.get(&id).is_some_and(|stage| stage.partition_count == 1) {
             &mut self.stage_mut(id).shared
         } else {
@@ -299,6 +301,7 @@ impl Accumulators {
         agent: AgentId,
         is_leaving: bool,
     ) -> (Option<ShardSet>, Authors) {
+        // An agent gets its partition with its first result, so one without a partition has nothing to recall.
         let Some(own_partition) = self.agents.get(&(id, agent)).copied() else {
             return (Some(ShardSet::default()), Authors::new());
         };
@@ -306,6 +309,7 @@ impl Accumulators {
             self.vacant.insert((id, own_partition));
         }
         let results = self.stage_mut(id);
+        // The stage has no partitions, so the results of all agents go. Their contributions are under number 0.
         if results.partition_count == 1 {
             results.shared = StoredAccumulator::new(stage.new_accumulator());
             self.agents.take_of(id);

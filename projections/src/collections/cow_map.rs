@@ -283,6 +283,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
             items.keys.extend_from_slice(&next.items.keys);
             items.values.extend_from_slice(&next.items.values);
         }
+        // `items_mut` has cleared the chunk's bound, without which a search could not skip the chunk.
         self.update_bound(chunk_index);
         Some(value)
     }

@@ -155,6 +155,7 @@ impl Explainer<'_> {
                 None => "It is shutting down or cannot use its data directory; its log says which".into(),
             };
             let since = agent.drain.as_ref().map(|drain| drain.index);
+            // Only a drain that an operator has requested can be undone, and only such a drain has a `since`.
             let suggestions = Vec::from_iter(since.map(|_| Remedy::Undrain(id)));
             return Why { suggestions, ..Why::new(Reason::Draining, since, format!("{state}. {cause}")) };
         }

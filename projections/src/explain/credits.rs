@@ -55,6 +55,7 @@ impl Explainer<'_> {
 
     /// Returns how many credits the project lacks for the job's next task or stage, if any.
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
+        // A job of tasks pays from an escrow, which has to cover one more task. Any other job pays for a whole stage.
         let cost = match Escrow::of(self, id) {
             Some(escrow) => Credits(escrow.shortfall(1)),
             None => stage_cost(self, id)?,

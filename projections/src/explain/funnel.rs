@@ -43,6 +43,7 @@ impl Explainer<'_> {
         }
         let demand = self.scheduler.work(id.job).expect("the shard is pending").demand(job, id.shard);
         (why.funnel, why.agents) = self.funnel(id, &demand, audience);
+        // The requirements to relax go before the suggestions that the reason already has.
         why.suggestions.splice(..0, self.suggestions(&job.submitted.requirements, &demand));
         if matches!(why.code, NoFreeCpu | BehindOtherJobs | BehindOtherProjects) && self.are_gpus_fragmented(&demand) {
             why.headline += super::FRAGMENTED_GPUS;
@@ -80,6 +81,8 @@ impl Explainer<'_> {
             }
             // List offline agents, and connected ones that pass at least the first condition.
             if audience.sees_agents() && (last_passed >= conditions_start || agent.session.is_none()) {
+                // The filter after the last passed one is the first that the agent fails. `unmet` is `None` if that
+                // filter is not a condition.
                 let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
                 let excluded_by = unmet.map(|condition| condition.name.as_str());
                 listed_agents.push((
@@ -112,6 +115,8 @@ impl Explainer<'_> {
         codes.extend(conditions.iter().map(|condition| condition.code));
         codes.push(Mismatch::Draining);
         self.agents.iter().filter_map(move |(id, _)| {
+            // `Ready` skips the filters for objections and free CPUs, which say nothing about a job that is yet to be
+            // submitted.
             let code = codes.get(self.last_passed_filter(id, demand, &conditions, Readiness::Ready))?;
             Some((id, *code))
         })
@@ -123,6 +128,7 @@ impl Explainer<'_> {
         let conditions = fleet.conditions_of(required);
         let unmet = conditions.get(fleet.passed_count(id, required, &conditions))?;
         Some(match unmet.test {
+            // A condition's name is like `gpu=a100` or `cpus>=4`, so its leading letters name the requirement.
             Test::Meets(_) => unmet.name.chars().take_while(char::is_ascii_alphabetic).collect(),
             Test::Lacks(Refusal::Owner | Refusal::Project | Refusal::Submitter) => "consent".into(),
             Test::Lacks(Refusal::Secret) => "secrets".into(),

@@ -21,6 +21,8 @@ impl Explainer<'_> {
 
     /// Returns what a job has been charged and may cost in all, or `None` if that is not known yet.
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
+        // Tasks are billed by the time that they take, so their job has no price until it ends. It is reported with
+        // what has been reserved for it so far.
         if job.has_tasks() && job.ended.is_none() {
             let planned = job.funding?.amount;
             let max = job.submitted.limits.max_credits();
@@ -86,6 +88,7 @@ impl Explainer<'_> {
             why.headline += &format!(", but is recalled: {reason}");
             why.suggestions.push(remedy);
         }
+        // The lineage lists the agents on whose results the job builds. A full list may have left some out.
         if job.lineage.reused.is_full() || job.lineage.inputs.is_full() {
             why.headline += ". It builds on the results of so many machines that a recall may not reach it";
         }
@@ -113,6 +116,8 @@ impl Explainer<'_> {
         // The event would tell a client which result is being checked.
         let since =
             if audience.sees_agents() { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
+        // A required check can be done only by an anchor or another provider. It has a `ready_at` while no agent is
+        // working on it.
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
             1.. if awaits_agent => {
@@ -160,6 +165,7 @@ impl Explainer<'_> {
                 if leased_count == 1 { "the last one is".into() } else { format!("the last {leased_count} are") };
             return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running{phases}"));
         }
+        // An accepted result is *folded* into the job's aggregate only once its agent has signed it.
         let unfolded_count = job.shard_count - job.folded_count;
         Why::new(
             Reason::AwaitingSignature,

@@ -29,6 +29,7 @@ impl Explainer<'_> {
     ///
     /// A network outage counts only if a disconnected agent holds one of the job's leases.
     pub(super) fn outage_of(&self, id: JobId, job: &Job) -> Option<Outage> {
+        // An open job whose tasks have all finished is waiting for its user to add more, not for the hub.
         let is_idle = job.accepts_tasks() && job.funding.is_some() && job.folded_count == job.shard_count;
         let is_blocked = job.paused.is_some() || job.is_awaiting_dependencies() || self.jobs.is_unfunded(id);
         if job.ended.is_some() || is_idle || is_blocked {

@@ -11,6 +11,7 @@ use forge_event::ShardIndex;
 /// none.
 pub fn describe(job: &Job, task: Option<ShardIndex>) -> Vec<String> {
     let Some((earlier, _)) = job.reused_dependency() else { return Vec::new() };
+    // What a job reuses is known only once it has been planned.
     if job.shard_count == 0 {
         return Vec::new();
     }

@@ -19,6 +19,7 @@ impl Explainer<'_> {
     /// Explains the state of a shard. Returns `None` if the shard does not exist.
     pub fn shard(&self, id: ShardId, audience: Audience) -> Option<Explanation> {
         let job = self.jobs.get(id.job)?;
+        // A recheck runs only a sample of another job's tasks, and skips the others.
         if u64::from(id.shard) >= job.shard_count || job.submitted.skips(id.shard) {
             return None;
         }
@@ -29,6 +30,7 @@ impl Explainer<'_> {
                 self.ledger.price_of(job).map(|price| price.of_task(self.ledger.billed_cpus(job, id.shard), limit))
             }
             None => {
+                // The query is for a single shard, so it returns at most one rate.
                 let rates = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard));
                 rates.keys().next().map(|rate| Credits(rate.of(1)))
             }
@@ -45,6 +47,7 @@ impl Explainer<'_> {
             let why = self.why_job(id.job, job, audience);
             return (job.state.name(), why);
         };
+        // `Pending` means that the task waits for a verdict on its result. It counts as accepted, so test it first.
         if matches!(work.state(id.shard), ShardState::Pending(_)) {
             let headline = "The task has failed provisionally, and runs again if its agent turns out to be at fault";
             return ("queued", Why::new(Reason::AvoidingAgents, None, headline));

@@ -66,6 +66,7 @@ impl Explainer<'_> {
         are_visible: impl Fn(&Pool) -> bool,
     ) -> Vec<(EventIndex, Option<String>)> {
         let Some(work) = self.scheduler.work(id).filter(|work| !work.is_paused) else { return Vec::new() };
+        // A shard waits for an agent if it has been requeued, or has had no attempt yet.
         let is_waiting = |shard: &ShardIndex| work.wait(*shard).is_some() || work.untouched().run_of(*shard).is_some();
         let Some(shard) = shard.or(work.next_shard()).filter(is_waiting) else { return Vec::new() };
         let demand = work.demand(&self.jobs[id], shard);
@@ -88,6 +89,7 @@ impl Explainer<'_> {
         let is_usable = |id: &AgentId| {
             self.agents[*id].accepts_work() && self.scheduler.fleet()[*id].stays_for(stay_min, self.elapsed())
         };
+        // The answer tells only none, one and several apart, so the scan can stop at the second agent.
         match self.agents_for(demand).filter(is_usable).take(2).count() {
             0 => {}
             1 => return Supply::OneAgent,

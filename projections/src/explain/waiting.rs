@@ -61,9 +61,11 @@ impl Explainer<'_> {
         if job.reported_state() == JobState::Paused {
             return Some(why_paused(id, job));
         }
+        // The blob quota is the main reason only if the job has no unmet dependencies and nothing running.
         if job.blob_quota.is_awaited && job.awaited.is_empty() && job.in_flight_count == 0 {
             return Some(self.why_over_blob_quota(job));
         }
+        // A job that only needs its spot checks counts as under way, and `why_verifying` explains it.
         if job.state == JobState::Verifying {
             return None;
         }
@@ -141,6 +143,7 @@ impl Explainer<'_> {
         if let Some(shortage) = self.scheduler.shortage_in_the_way(demand) {
             return why_short("An agent", shortage, unit);
         }
+        // A job with very many requeued shards starts no untouched ones.
         if retry.is_none() && work.is_backlogged() {
             let headline = format!("The job's {} requeued {unit}s go first", work.requeued_count());
             return Why::new(Reason::NoFreeCpu, None, headline);
@@ -163,6 +166,7 @@ impl Explainer<'_> {
         {
             return self.why_backing_off(id, job, &time_left(self.at, self.clocks().date_of(retry.ready_at)));
         }
+        // Looking for objections may scan the agents, so a query about very many jobs gives the rest a vaguer answer.
         if !supplies.admit_objection_search() {
             return Why::new(Reason::NoFreeCpu, None, "The agents with room are not available to the job");
         }
@@ -212,6 +216,7 @@ impl Explainer<'_> {
     fn why_backing_off(&self, id: ShardId, job: &Job, left: &str) -> Why {
         let history = self.scheduler.history(id.job, id.shard);
         let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
+        // Leases that never started are left out of the attempt numbers, so 0 means that there has been no attempt.
         let mut headline = match history.attempt_number(history.last_attempt) {
             0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
             attempt => format!("Attempt {attempt} {outcome}; the next attempt can start in {left}"),
@@ -254,6 +259,7 @@ impl Explainer<'_> {
         // The queue is indexed by requirement class, which is what a shard requires of an agent apart from amounts.
         // Look at who else waits with the requirement class of the job's next shard.
         if let Some(requirement_class) = queue.requirement_classes_of(id.job).next() {
+            // The search leaves out no size and no entry, so it finds the very head of the line.
             let first = queue.first(requirement_class, &FreeCapacity::UNLIMITED, &Passed::default());
             if first.is_some_and(|first| first.project != job.project()) {
                 let headline = format!("{busy}, and another project is ahead in the queue");

@@ -65,6 +65,7 @@ impl Exporter {
         if last.place.index == batch.last_event() {
             last.head = Some(recorded.head.digest);
         }
+        // The remaining updates keep the totals that the trailer reports.
         let first = events[0].place.index;
         let last = events[events.len() - 1].place.index;
         let first_of_export = self.seen.map_or(first, |(earlier, _)| earlier);

@@ -94,6 +94,7 @@ impl Job {
 impl Jobs {
     /// Adds tasks to an open job, as a stage of their own.
     pub(crate) fn add_tasks(&mut self, id: JobId, stage: Stage, summary: AdditionSummary) {
+        // An addition has a record on disk, as an ended attempt does, so `has_records_on_disk` has to hold from now on.
         self.count_attempt_record();
         self.update(id, |job| {
             job.shard_count += stage.shards.count();

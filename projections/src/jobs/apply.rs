@@ -25,6 +25,8 @@ impl ProjectLoad {
         if job.ended.is_some() {
             return ProjectLoad::default();
         }
+        // Admission of new jobs counts the memory that waiting jobs are expected to need. Once a job is funded, its
+        // `accumulator_bytes` replaces that estimate.
         let awaits_admission = job.funding.is_none() && job.awaited.is_empty();
         ProjectLoad {
             unfinished_count: 1,
@@ -85,6 +87,9 @@ impl Jobs {
     }
 
     /// Adds a submitted job and indexes it. `prices` is the version of the current price table.
+    ///
+    /// `input_names` has the name that each of the job's input blobs has now, and `by` is the request that submitted
+    /// the job.
     pub(crate) fn submit(
         &mut self,
         e: &JobSubmitted,
@@ -100,6 +105,8 @@ impl Jobs {
         // The job waits only for the dependencies that have not finished.
         let awaited: Arc<[JobId]> = dependencies.filter(|job| self.unfinished(*job).is_some()).collect();
         let job = Job {
+            // A manifest lists further input files. Planning reads it, but a job that has to wait reads it beforehand,
+            // so that the job references those files while it waits.
             needs_listing: !awaited.is_empty() && adapter.manifest(&e.spec).is_some(),
             awaited,
             submitted: Arc::new(e.clone()),
@@ -115,6 +122,7 @@ impl Jobs {
                 .map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
             ..Job::default()
         };
+        // The job is new, so it has contributed nothing to its project's load so far.
         self.loads.get_or_default(e.project).replace(ProjectLoad::default(), ProjectLoad::of(&job));
         self.jobs.insert(id, job);
         self.identify_program(id, adapter);
@@ -161,6 +169,7 @@ impl Jobs {
                 // If that was its last dependency, the job is now due for planning.
                 self.index_first_effect(dependent);
             } else {
+                // The dependent job can never start. The rules find this record and fail that job.
                 self.dependencies.set_unmet(dependent, Unmet { dependency: id, state, ended: now.index });
             }
         }
@@ -200,16 +209,21 @@ impl Jobs {
 
     /// Adds a planned stage, which then waits for funding. Reused tasks count as done from the start.
     pub(crate) fn add_stage(&mut self, id: JobId, stage: Stage) {
+        // The stage is the outcome of the job's planning effect.
         self.end_effect(id);
         self.update(id, |job| {
             job.shard_count += stage.shards.count();
             job.stages.push(stage);
+            // Only a job of tasks reuses results, and it has a single stage, so these counters are still zero. A task
+            // counts as *folded* once it has its row.
             if let reused_count @ 1.. = job.reused_task_count() {
                 job.accepted_count = reused_count;
                 job.folded_count = reused_count;
                 job.tasks_mut().counts.succeeded = reused_count;
             }
         });
+        // The funding queue keeps the job for as long as it lacks credits, whereas the pending work has this batch try
+        // to fund the stage at once.
         self.set_unfunded(id, true);
         self.pending_work.planned.push(id);
     }
@@ -267,8 +281,11 @@ impl Jobs {
     pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
         self.set_unfunded(id, false);
         self.update(id, |job| {
+            // A job's first funding creates the record, and later stages only add to its amount. `admitted` is a
+            // placeholder until `admit` sets it.
             let no_funding = Funding { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
             job.funding.get_or_insert(no_funding).amount.0 += price.0;
+            // The stage's accumulator counts against the project's memory quota from now on.
             let (_, stage) = job.current_stage();
             job.accumulator_bytes += stage.accumulator_bytes;
         });
@@ -330,6 +347,7 @@ impl Jobs {
         let job = self.job_mut(row.job);
         job.finish_added_tasks(row.batch);
         let count = row.batch.count();
+        // Tasks have no aggregate to be folded into, so a task counts as folded once it has its row.
         job.folded_count += count;
         let counts = &mut job.tasks_mut().counts;
         match row.outcome {
@@ -337,6 +355,7 @@ impl Jobs {
             _ if row.has_succeeded => counts.succeeded += count,
             _ => counts.failed += count,
         }
+        // Sequence numbers start at 1. Each task takes up one, and the row has that of its first task.
         row.sequence = self.row_count + 1;
         self.row_count += count;
     }
@@ -423,6 +442,7 @@ impl Jobs {
         self.set_deadline_indexed(id, false);
         self.with_failed_tasks.remove(&id);
         self.resolve_dependencies(id, state, now);
+        // The job records the head of the log after this batch, which is known only once the batch is complete.
         self.pending_work.ended.push(id);
         self.update(id, |job| {
             job.state = state;
@@ -430,6 +450,7 @@ impl Jobs {
             job.ended_at = Some(now.at);
             job.paused = None;
             job.started_count = 0;
+            // An open job accepts no more tasks once it has ended.
             job.execution.close();
             job.awaited = Arc::default();
             if error.is_some() {
@@ -462,6 +483,7 @@ impl Jobs {
         assert!(was_settled, "only a settled job can retire");
         self.by_project.remove(&(job.project(), id));
         self.retired_max = self.retired_max.max(Some(id));
+        // A deleted job has to retire in the batch that deleted it, which has now happened.
         self.pending_work.deleted.remove(&id);
         job
     }

@@ -27,7 +27,8 @@ impl Job {
 }
 
 impl Jobs {
-    pub(crate) fn name_excluded(&mut self, id: JobId, excluded: ExcludedAgent) {
+    /// Adds an agent to the job's list of excluded agents, unless the list is full.
+    pub(crate) fn list_excluded(&mut self, id: JobId, excluded: ExcludedAgent) {
         self.update(id, |job| {
             let named = &mut job.tasks_mut().excluded;
             if named.len() < NAMED_MAX && named.iter().all(|other| other.agent != excluded.agent) {

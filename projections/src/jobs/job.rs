@@ -184,6 +184,7 @@ impl Job {
                 }
                 JobChange::Priority(priority) => submitted.priority = *priority,
                 JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
+                // A job that is paused already keeps the event that first paused it.
                 JobChange::Paused(true) => self.paused = self.paused.or(Some(index)),
                 JobChange::Paused(false) => self.paused = None,
                 JobChange::TimeLimit(limit) => self.execution.raise_time_limit(*limit),
@@ -368,6 +369,8 @@ impl Job {
         if self.running_count() == 0 || self.turnaround_16ms == 0 || self.has_next_stage() {
             return None;
         }
+        // Each running shard takes one turnaround, so the time left is the turnarounds of all remaining shards, divided
+        // by the number that run at once.
         let remaining_count = self.shard_count.saturating_sub(self.accepted_count);
         // The turnaround is stored in sixteenths of a millisecond.
         let total_ms = u128::from(remaining_count) * u128::from(self.turnaround_16ms) / 16;
@@ -421,6 +424,7 @@ impl Job {
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
         let tasks = self.tasks()?;
         let stage = self.stage_or_first(shard)?;
+        // A stage can give each task its own limit, in seconds. Otherwise all tasks have the job's limit.
         let submitted_limit = match &stage.needs.time_limit_s {
             Some(limits) => DurationMs(u64::from(limits.of(stage.local(shard))) * 1000),
             None => tasks.policy.metering.time_limit,

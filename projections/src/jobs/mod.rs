@@ -214,6 +214,8 @@ impl Jobs {
 
     /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
     pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
+        // A job that is verifying waits for its spot checks, which may still change the results that the effect would
+        // read.
         let job = self.unfinished(id).filter(|job| job.state != JobState::Verifying)?;
         // `List` reads the manifest of a job that waits for its dependencies, `Plan` plans the next stage, and `Reduce`
         // builds the result document.
@@ -228,6 +230,7 @@ impl Jobs {
         } else {
             return None;
         };
+        // Tries are numbered from 1.
         let Some(running) = job.running else { return Some((effect, 1)) };
         // An effect runs on the leader, so it has to be started again if the leader has changed since it began.
         let was_interrupted = cluster.leader().is_some_and(|leader| running.started < leader.started);

@@ -63,6 +63,7 @@ impl Jobs {
             Progress::Folded => job.folded_count += count,
             Progress::Unfolded => {
                 job.folded_count -= count;
+                // The recalled shards have to run again, so the stage is no longer complete.
                 if matches!(job.state, JobState::Verifying | JobState::Reducing) {
                     job.state = JobState::Running;
                 }

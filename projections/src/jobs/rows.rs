@@ -64,6 +64,8 @@ impl TaskRow {
             batch: range.tasks,
             sequence,
             recorded,
+            // The time, the agent, the attempt and the empty result are placeholders. `resolve` takes the real ones
+            // from the earlier job's row.
             at: Timestamp::default(),
             agent: AgentId::default(),
             attempt: 0,
@@ -89,6 +91,8 @@ impl TaskRow {
         if origin.job != original.job || original.origin.is_some() {
             return None;
         }
+        // The range can start at different task numbers in the two jobs, so the row keeps only its offset within the
+        // range.
         let offset = original.task.checked_sub(origin.task)?;
         let task = self.task + offset;
         let batch = Run { first: task, last: task + (original.batch.last - original.batch.first) };

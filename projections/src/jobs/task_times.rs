@@ -80,6 +80,7 @@ impl TaskTimes {
         let moving_mean =
             |old: u64, new: u64| if self.count == 0 { new } else { (old * (SMOOTHING - 1) + new) / SMOOTHING };
         self.mean_ms = moving_mean(self.mean_ms, time.0);
+        // The rounding is subtracted because it would otherwise inflate the estimate for very short tasks.
         let task_us = (time.0 * 1000).saturating_sub(ROUNDING_US) / u64::from(task_count);
         self.task_us = moving_mean(self.task_us, task_us);
         if !self.are_known() {

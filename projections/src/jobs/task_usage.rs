@@ -28,6 +28,7 @@ impl UsageSummary {
             self.succeeded_count += count;
             self.succeeded_ms = self.succeeded_ms.saturating_add(usage.duration.0);
         }
+        // Tasks that ran as a batch report only their total time, so their mean stands in for the longest.
         self.duration_max = self.duration_max.max(DurationMs(usage.duration.0 / count));
         self.memory_bytes_max = self.memory_bytes_max.max(usage.peak_memory_bytes);
         if usage.duration >= MEASURED_MIN {

@@ -140,6 +140,8 @@ impl Job {
         if !self.withholds_results() {
             return true;
         }
+        // `end_verification` empties `failed` unless those failures have stopped the job, so the set needs no further
+        // test.
         let is_shown_failure = match row.outcome {
             RowOutcome::Result(_) => self.task_verification().is_some_and(|state| state.failed.contains(row.task)),
             RowOutcome::Abandoned(_) | RowOutcome::Cancelled => self.shows_failures(),
@@ -199,6 +201,7 @@ impl Jobs {
         });
     }
 
+    /// Records a dispute, and bars the agents that have lost it from the rest of the job.
     pub(crate) fn add_dispute(&mut self, id: JobId, dispute: Dispute) {
         self.update_verification(id, |verification| {
             for result in dispute.results.iter().filter(|result| result.is_outvoted) {
@@ -206,6 +209,7 @@ impl Jobs {
                     verification.outvoted.push(result.agent);
                 }
             }
+            // A full list loses its newest entry, so that the job keeps its first disputes and its latest one.
             verification.disputes.truncate(DISPUTES_MAX - 1);
             verification.disputes.push(Arc::new(dispute));
         });
@@ -223,9 +227,11 @@ impl Jobs {
             verification.confirmed = ShardSet::default();
             verification.skipped = ShardSet::default();
             verification.empty = ShardSet::default();
+            // `shows` reads `failed` to find the failures that have stopped the job early. No other job needs the set.
             if is_complete || !job.shows_failures() {
                 job.verification_mut().failed = ShardSet::default();
             }
+            // The job's own successes stay hidden for good, so its counts must not include them.
             if job.withholds_results() {
                 let mut counts = if job.shows_failures() { job.task_counts() } else { Default::default() };
                 counts.succeeded = job.reused_task_count();

@@ -44,6 +44,8 @@ impl Ledger {
             Event::CreditAccrued(e) => {
                 let CreditAccrued { job, provider, purpose, count, rate, prices, .. } = *e;
                 let project = jobs[job].project();
+                // Work that is not charged to the job, such as a standard spot check, is paid from the verification
+                // budget.
                 let paid_by_hub = !purpose.is_charged();
                 let accrual =
                     Accrual { job, project, provider, paid_by_hub, rate, prices, count, unsigned_count: count };
@@ -145,9 +147,11 @@ impl Ledger {
         let accrual = self.accruals.get_mut(&id).expect("an accrual is kept while it has unsigned results");
         let before = accrual.clone();
         accrual.unsigned_count -= count;
+        // A signed result stays paid for, whereas a voided one leaves the payment altogether.
         if resolution == Resolution::Voided {
             accrual.count -= count;
         }
+        // The accrual is kept only while one of its results can still be voided.
         if accrual.unsigned_count == 0 {
             self.accruals.remove(&id);
             self.accruals_by_job.remove(&(before.job, id));
@@ -165,6 +169,8 @@ impl Ledger {
         let before = self.split(&accrual, accrual.count);
         let after = self.split(&accrual, accrual.count - count);
         self.earnings.get_or_default(accrual.provider).earned -= before.payout - after.payout;
+        // The budget was spent when the results were accepted, so it gets that amount back. A job's own payment has
+        // added nothing to the budget yet, because that happens only on signing.
         if accrual.paid_by_hub {
             self.add_to_budget(accrual.project, before.payout - after.payout);
         }
@@ -198,6 +204,7 @@ impl Ledger {
         let signed_count = accrual.count - accrual.unsigned_count;
         let before = self.split(&accrual, signed_count);
         let after = self.split(&accrual, signed_count + count);
+        // When the hub pays, only the provider's payout moves, so there is no share for the budget.
         if !accrual.paid_by_hub {
             self.add_to_budget(accrual.project, after.hub_share() - before.hub_share());
         }
@@ -233,6 +240,7 @@ impl Ledger {
         let (current, _) = job.current_stage();
         let previous = job.valid_stages().map(|(number, _)| number).take_while(|number| *number < current).last();
         if let (Some(funding), Some(previous)) = (job.funding, previous) {
+            // What the job has prepaid was charged for discarded stages, so it is no part of the valid stages' cost.
             let charged = Credits(job.charged.saturating_sub(self.prepaid(id).unwrap_or_default().0));
             self.costs_so_far.insert((id, previous), CostSoFar { charged, price: funding.amount });
         }

@@ -115,6 +115,7 @@ impl Holdback {
             held.entry(*project).or_default().0 += amount.0;
         }
         for (project, review) in self.reviews(agent).filter(|(_, review)| review.amount.0 > 0) {
+            // This overwrites nothing, because the tranches have no earnings from a project that is under review.
             held.insert(project, review.amount);
         }
         held

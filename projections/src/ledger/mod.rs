@@ -239,6 +239,7 @@ impl Ledger {
         let budget = self.verification_budget(job.project()).0;
         let payout_share = self.table(job.prices).payout;
         // The budget pays only the provider's share, so solve `budget = charge * payout_share * count`.
+        // There is a shortfall, so the payout is positive and the divisor cannot be zero.
         let charge_per_result =
             budget * u128::from(payout_share.den) / (u128::from(payout_share.num) * u128::from(count));
         Rate {

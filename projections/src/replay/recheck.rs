@@ -157,6 +157,8 @@ impl Rechecker<'_> {
             self.report.rechecked += 1;
         }
         let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest, e.question);
+        // A checkpoint without a question does not prove which work the agent was given, so the report counts its
+        // signature as untied.
         self.report.untied_signatures += u64::from(e.question.is_none());
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
     }

@@ -212,6 +212,8 @@ impl<'a> Verifier<'a> {
 
     /// Ends the replay, checks that any expected head was seen, and returns the report.
     pub fn finish(mut self) -> Report {
+        // An overlap that is still open means that the repeated batches never reached the verified head, so nothing has
+        // proven them equal to the earlier file's.
         if self.report.is_ok()
             && let Some(end) = self.overlap
         {
@@ -255,6 +257,7 @@ impl<'a> Verifier<'a> {
             return Err(snapshot_fault("a snapshot precedes the beginning of the log"));
         }
         self.format = Some(snapshot.format);
+        // `start` stays where the replay began, whereas `head` advances with each batch that passes.
         self.report.start = snapshot.head;
         self.report.head = snapshot.head;
         self.report.cluster = cluster;
@@ -340,11 +343,14 @@ impl<'a> Verifier<'a> {
         let format = step.header.version.format;
         let check =
             Check::of(&step.header, self.build).map_err(|detail| (FaultCode::UnsupportedFormat, None, detail))?;
+        // A batch in another format than the one before it marks an upgrade of the cluster.
         if let Some(previous) = self.format.replace(format)
             && previous != format
         {
             self.check_upgrade(previous, format, snapshot)?;
         }
+        // This build cannot decode a batch of another format. The reader has already checked its place in the hash
+        // chain.
         if check != Check::Hashed {
             self.replay(step, check)?;
         }
@@ -419,6 +425,8 @@ impl<'a> Verifier<'a> {
             let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
             self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
         }
+        // A `state.rooted` event has the digests of the state, so the first one confirms the snapshot that the replay
+        // started from.
         if self.report.first_rooted.is_none() {
             let rooted = batch.events().find(|(_, event)| matches!(event, Event::StateRooted(_)));
             self.report.first_rooted = rooted.map(|(index, _)| index);

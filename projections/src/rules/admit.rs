@@ -22,6 +22,8 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
     let by = fact.origin.as_ref();
     let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
     match event {
+        // A *barrier* is the last batch of the old format in an upgrade. Only a recovery may follow it, so this arm
+        // comes before the one that rejects every other fact.
         Event::ClusterRecovered(e) => world.cluster.admit_recovery(e, world.batch.index, world.head.events),
         _ if world.is_at_barrier() => Err(Rejection::invalid_transition("write", "the cluster is being upgraded")),
         Event::JobSubmitted(_) | Event::TasksAdded(_) if !world.cluster.accepts_work() => Err(Rejection::DiskFull),
@@ -56,9 +58,9 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             require_self(world, by, Some(e.user))?;
             world.agents.require_provider(e.provider)
         }
-        Event::AgentClaimed(e) => super::consent::admit_claim(world, by, e),
+        Event::AgentClaimed(e) => super::consent::admit_owner(world, by, e),
         Event::AgentCleared(e) => super::consent::admit_clearing(world, by, e),
-        Event::BlobsClaimed(e) => blobs::admit_claim(world, by, e),
+        Event::BlobsClaimed(e) => blobs::admit_pin(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
         Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),
         Event::ProjectDeleted(e) => deletion::admit_project(world, e, at),

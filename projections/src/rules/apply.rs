@@ -45,6 +45,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             for node in world.cluster.members().map(|(id, _)| id).collect::<alloc::vec::Vec<_>>() {
                 agents::disconnect_all(world, node);
             }
+            // The recovery may have lost the record of tasks that have run in their user's own folder. Such tasks must
+            // not run twice, so their jobs are cancelled.
             tasks::in_place::cluster_recovered(world);
             world.cluster.apply(event, now);
         }
@@ -90,7 +92,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::EnrolmentForgotten(e) => {
             world.agents.apply(event, now);
             // Record the token's creation as the cause of this event, for explanations.
-            world.batch.because(e.enrolment);
+            world.batch.record_cause(e.enrolment);
         }
         Event::AgentEnrolled(e) => {
             world.agents.apply(event, now);
@@ -106,6 +108,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             tasks::vanishing::survived(world, e);
             task_leases::end_after_restart(world, e);
             tasks::resumption::agent_joined(world, e);
+            // The new session may allow less than the previous one did, so the agent loses the tasks that it may no
+            // longer run.
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
         }
@@ -207,6 +211,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
                 // The discarded stages have freed accumulator memory, for which other jobs may be waiting.
                 jobs::funding::refresh(world, world.jobs[e.job].project());
             }
+            // The job was held back only for this comparison, so it can now go on to its next plan or its result.
             builtin::spot_checks::try_finish_stage(world, e.job);
         }
 
@@ -243,6 +248,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     }
     if let Some(project) = world.project_of(now.index, event) {
         world.batch.metadata.project = Some(project);
+        // Each project numbers its own events, and `count_event` returns the number of this one.
         world.batch.metadata.seq = world.tenants.count_event(project);
         super::blob_quota::refresh(world, project, job, adapters);
     }

@@ -13,6 +13,7 @@ const ALLOWED_PROVIDERS_MAX: usize = 1024;
 pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsentSet) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     world.agents.require_provider(e.provider)?;
+    // The provider itself is not counted, so that a project at the limit can still repeat or withdraw its consent.
     let others = world.scheduler.fleet().allowed_providers(e.project).filter(|provider| *provider != e.provider);
     ensure(others.count() < ALLOWED_PROVIDERS_MAX, || Rejection::QuotaExceeded {
         detail: alloc::format!("project {} already allows {ALLOWED_PROVIDERS_MAX} providers", e.project),
@@ -36,7 +37,7 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
 }
 
 /// Checks that a user takes ownership of an agent which names them as its owner.
-pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &AgentClaimed) -> Admitted {
+pub(super) fn admit_owner(world: &World, by: Option<&RequestOrigin>, e: &AgentClaimed) -> Admitted {
     require_self(world, by, Some(e.user))?;
     let named = world.agents.get(e.agent).and_then(|agent| agent.capabilities.commands.named_owner());
     ensure(named == Some(e.user), || Rejection::not_found(alloc::format!("your agent {}", e.agent)))

@@ -35,9 +35,11 @@ pub(super) fn decide(world: &mut World, agenda: &mut Agenda, adapters: &dyn Adap
 
 /// Derives the decisions that the batch's facts call for.
 fn respond_to_facts(d: &mut Decider<'_>) {
+    // This comes first because it revokes leases, so that the next step rejects their results.
     tasks::interruptions::refuse_preemptions(d);
     results::decide::accept_or_reject(d);
     scheduling::revoke::lost_races(d);
+    // Tasks are paid only from their job's escrow, so it is topped up before any step can pay for the results above.
     tasks::metering::cover_unpaid(d);
     scheduling::revoke::requeue_ended_leases(d);
     tasks::attempts::abandon_crashing(d);
@@ -75,6 +77,8 @@ fn move_credits(d: &mut Decider<'_>) {
     payments::pay(d, None);
     d.step(Step::TopUps, task_leases::top_up_or_stop);
     payments::refund(d);
+    // This shrinks or tops up the escrows of jobs with tasks. It follows `pay`, because an escrow would otherwise still
+    // hold credits that are owed for results.
     tasks::metering::settle(d);
     payments::forfeit_holdback(d);
     d.step(Step::Holdback, payments::release_holdback);
@@ -85,8 +89,11 @@ fn move_credits(d: &mut Decider<'_>) {
 ///
 /// Recalls and forfeits run again here, because abandoning a spot check can settle a dispute.
 fn assign_work(d: &mut Decider<'_>) {
+    // An agent that has reconnected gets its running attempts back before the queue can give those tasks to another.
     task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
+        // Spot checks and speculative attempts have no place in the queue. `serve_queue` runs this closure before it
+        // assigns any shard for the first time, so that new work cannot starve them.
         scheduling::serve::serve_queue(d, |d| {
             d.step(Step::SpotChecks, builtin::verifiers::assign_spot_checks);
             d.step(Step::Recalls, recall::requeue_recalled);
@@ -103,15 +110,19 @@ fn assign_work(d: &mut Decider<'_>) {
 
 /// Handles the consequences that any earlier step may have, and retires jobs.
 fn follow_up(d: &mut Decider<'_>) {
-    // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
+    // Earlier steps may have chosen more results for checking. Their checks are opened now. The step that finds agents
+    // for them has already run, so ask for another batch.
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
     builtin::spot_checks::open_chosen(d);
-    // Assignments may have used up a job's escrow.
+
+    // Assignments may have used up a job's escrow, which is then topped up from its project. The batch's index advances
+    // with each event, so it shows whether that has happened. Such a job gets more leases in the next batch.
     let index_before_settling = d.world.batch.index;
     tasks::metering::settle(d);
-    // A job that has just been funded gets its leases in the next batch.
     d.defer_if(d.world.batch.index != index_before_settling);
-    // This follows the other steps, because any step may close a job's last spot check.
+
+    // A stage that was partly run again is compared with its old results once its job has no open spot check. Any of
+    // the earlier steps may have closed the last one.
     d.step(Step::Recalls, builtin::recall::compare_stages);
     // Fail dependent jobs this late because any earlier step may have failed their dependency. They have neither leases
     // nor credits yet, so no earlier step has to run again for them.

@@ -158,6 +158,7 @@ impl World {
         assert!(batch.expected == self.head, "a batch must follow the head that it expects");
         check_compatible(self, batch, adapters)?;
         self.begin_batch(batch.clocks(), batch.salt);
+        // Each event's bytes are taken from the frame if their positions are known, which saves encoding it again.
         let mut encoded_events = spans.map(|spans| spans.events(frame));
         let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
         for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
@@ -185,6 +186,7 @@ impl World {
             self.admit(fact, at, adapters)?;
             self.apply(fact.origin.as_ref(), &fact.event, adapters);
         }
+        // The agenda only tells a leader when to decide next, and does not affect the decisions, so it is thrown away.
         let decisions = self.decide(&mut Agenda::default(), adapters);
         Ok(EventBatch {
             version: Version::with_format(self.cluster.versions().format()),
@@ -209,6 +211,9 @@ impl World {
         self.batch.begin(salt, EventIndex(self.head.events));
         // Pending work is what the previous batch's events left for that batch's decisions to do.
         self.clear_pending_work();
+        // These three waits end without an event, so every node ends them here, by the batch's clock: the delay before
+        // a retry, the limit on an agent that ran short of a resource, and the time for which a task counts as
+        // starting.
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         self.scheduler.end_shortages(now.elapsed);
         self.scheduler.expire_starts(now.elapsed);
@@ -244,6 +249,8 @@ impl World {
         encoded: Option<&[u8]>,
         adapters: &dyn Adapters,
     ) -> EventMetadata {
+        // Pushing the event makes it the current one, which the rules refer to as `batch.index`. They fill in its
+        // metadata as they apply it.
         self.batch.push(event, encoded);
         apply::apply(self, by, event, adapters);
         core::mem::take(&mut self.batch.metadata)
@@ -282,6 +289,7 @@ impl World {
             self.genesis = Digest::of(frame);
         }
         self.head = head;
+        // A job records the head of the log after the batch that finished it, and that head is known only now.
         self.record_endings();
         self.cluster.timeline_mut().end_batch();
         self.batch.end();

@@ -28,6 +28,8 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     let credential = world.tenants.users().credential(key);
     let reach = credential.reach(permission);
     ensure(reach > Reach::Nothing, || Rejection::forbidden(credential, permission))?;
+    // A provider's key acts on agents, tokens, pools and payouts, which belong to a provider and not to a user, so it
+    // has its own checks instead of those below.
     if let Some(provider) = key.provider {
         return provider_keys::authorise(provider, &fact.event, &world.agents);
     }

@@ -28,6 +28,7 @@ pub fn top_up_or_stop(d: &mut Decider<'_>) {
         d.working_on(job);
         // `top_up` returns attempts to stop only if it could reserve nothing more.
         for (agent, lease) in metering::top_up(d, job) {
+            // If the batch is full, the job stays due for a top-up, so its other attempts are stopped in a later batch.
             if !d.is_full() {
                 stop(d, agent, lease, RevokeReason::Unfunded);
             }

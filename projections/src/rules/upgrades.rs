@@ -115,6 +115,7 @@ pub(super) fn upgraded(world: &mut World, adapters: &dyn Adapters) {
         world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.has_tasks() && job.program().is_none());
     for id in Vec::from_iter(imported.map(|(id, _)| id)) {
         world.working_on(id);
+        // Format 2 did not record which program a job runs, and only the job's adapter can work that out.
         world.jobs.identify_program(id, world.jobs[id].adapter(adapters));
         if world.scheduler.work(id).is_some() {
             rerun_unsettled_tasks(world, id);
@@ -133,6 +134,7 @@ fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
     }
     let job = &world.jobs[id];
     let accepted = world.batch.index;
+    // A pending task has a failure that was waiting for a verdict. `Probed` reruns it as a check of that failure.
     world.scheduler.update(id, job, |work| {
         for task in work.recorded(Run { first: 0, last: ShardIndex::MAX }) {
             if let ShardState::Pending(agent) = *work.state(task) {

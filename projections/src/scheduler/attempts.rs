@@ -196,7 +196,7 @@ impl Attempts {
     }
 
     /// Records that a job's escrow was compared with its meter at `now`, and schedules the next top-up for `due`.
-    pub(crate) fn read_meter(&mut self, job: JobId, now: Deadline, due: Option<Deadline>) {
+    pub(crate) fn mark_meter_read(&mut self, job: JobId, now: Deadline, due: Option<Deadline>) {
         let Some(meter) = self.meters.get_mut(&job) else { return };
         meter.read_at = now;
         if let Some(old) = core::mem::replace(&mut meter.due, due) {
@@ -212,6 +212,7 @@ impl Attempts {
         if seen.phase >= Phase::Running {
             self.forget_move(lease);
         }
+        // The old report has to come off the job's meter first, or the attempt's time would be counted twice.
         self.forget_report(lease);
         self.meters.get_or_default(lease.job).add(&seen, 1);
         self.observed.insert(key(lease), seen);
@@ -233,7 +234,7 @@ impl Attempts {
         meter.add(&report, -1);
         if meter.count == 0 {
             // This cancels the job's next top-up.
-            self.read_meter(lease.job, report.at, None);
+            self.mark_meter_read(lease.job, report.at, None);
             self.meters.remove(&lease.job);
         }
     }

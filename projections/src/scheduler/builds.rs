@@ -20,6 +20,7 @@ impl Scheduler {
     /// building the job's software. Does nothing for an attempt that keeps its reservation during a build.
     pub(crate) fn set_aside(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
         let grant = self.leases.find(agent, lease).expect("only live leases are observed");
+        // A task is set aside only a limited number of times. After that, it keeps its reservation during builds.
         if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {
             return;
         }
@@ -60,6 +61,8 @@ impl Scheduler {
             let needed_bytes = build_memory_bytes(job.demand(lease.shard).resources().memory_bytes);
             memory_bytes = needed_bytes.min(self.fleet[agent].free().memory_bytes);
         }
+        // The agent's record has the total reservation. The report remembers this task's part, so that the same amount
+        // is freed when its lease ends.
         self.fleet.update(agent, |record| record.reserved.memory_bytes += memory_bytes);
         self.attempts
             .observe(lease, Observed { build_memory_bytes: Some(memory_bytes), built: unbilled, at: now, ..seen });

@@ -43,6 +43,8 @@ impl AgentClass {
             capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
         let owner = if registered_owner == commands.named_owner() { registered_owner } else { None };
+        // The provider matters only for consent. Leaving it out lets agents that run no tasks share a class across
+        // providers.
         let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
         let only_verifies = features.as_ref().is_some_and(|features| features.contains(Features::VERIFY_ONLY));
         AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies, owner }
@@ -61,6 +63,9 @@ impl AgentClass {
 
     /// Returns whether agents of this class can meet a demand, counting at most `gpu_permille_max` of the GPUs that it
     /// needs.
+    ///
+    /// A class includes how many GPUs its agents have free. The scheduler passes a small cap when it looks for agents
+    /// to keep free for a large task, because those will have enough GPUs only once their present tasks have ended.
     ///
     /// An empty list of kinds or regions sets no condition. Memory is compared only by its power of two, so the caller
     /// still has to check each agent's exact capacity, and consent.

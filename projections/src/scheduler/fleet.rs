@@ -338,6 +338,7 @@ impl Fleet {
     fn enter_class(&mut self, id: AgentId, capabilities: &Capabilities) {
         let FleetAgent { provider, registered_owner, .. } = self[id];
         let class = self.classes.acquire(AgentClass::of(capabilities, provider, registered_owner));
+        // `ready_counts` is indexed by class number, and this class may be new.
         self.ready_counts.resize(self.classes.len() as usize, 0);
         self.leave_class(id);
         *self.provider_classes.get_or_default((provider, class)) += 1;
@@ -364,6 +365,7 @@ impl Fleet {
         self.update(e.agent, |agent| {
             agent.is_connected = true;
             agent.is_draining = false;
+            // Explanations name this event as the cause of the agent's next assignment.
             agent.freed_by = index;
             // `cpu_time` tracks how much CPU time the agent can bill. Taking nothing from it adds the time so far at
             // the old number of CPUs, before that number changes.
@@ -371,6 +373,7 @@ impl Fleet {
             agent.set_time_left(e.capabilities.time_left, now.elapsed);
             agent.capacity = e.capabilities.resources(e.cpus);
             agent.offers_commands = !e.capabilities.commands.projects.is_empty();
+            // A new agent's window is 0, and the minimum depends on the number of CPUs that was just set.
             agent.window = agent.window.max(agent.window_min());
         });
     }
@@ -433,6 +436,7 @@ impl Fleet {
         if is_in_grace(agent) != was_in_grace {
             self.in_grace.set_member(id, !was_in_grace);
         }
+        // Only an agent with room has a rank, and with it an entry in `ready`.
         let rank = if agent.free_leases() > 0 { Some(agent.compute_rank(id)) } else { None };
         // Stop here if the agent's entry in `ready` would stay the same.
         if rank == old_ready.map(|(_, rank)| rank)

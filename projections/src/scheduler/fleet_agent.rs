@@ -396,6 +396,8 @@ impl FleetAgent {
         WindowTargets { grow_below_ms, shrink_above_ms, window_min: window_min.min(self.window_max().into()) as u32 }
     }
 
+    /// Grows or shrinks the window by one step. The targets are multiplied by 16 to match the unit of the turnaround,
+    /// and `Fleet::update` caps the window afterwards.
     fn adapt_window(&mut self, WindowTargets { grow_below_ms, shrink_above_ms, window_min }: WindowTargets) {
         if self.link.delay_ms() > 0 && self.window < window_min {
             // Jump straight to the minimum window, because doubling up to it would take several round trips.

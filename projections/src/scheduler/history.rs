@@ -165,7 +165,9 @@ impl History {
         }
         self.last_attempt = self.last_attempt.max(attempt);
         match reason {
+            // The agent was lost. It may yet return to take this attempt back, or to report that it crashed.
             RequeueReason::Revoked => remember(&mut self.failed_attempts.lost, (agent, attempt)),
+            // Each overrun gives the next attempt a longer timeout.
             RequeueReason::Expired => self.failed_attempts.overruns += 1,
             // After the program itself has failed, the next attempt gets the whole time limit again.
             RequeueReason::TaskFailed => self.used_time = DurationMs(0),
@@ -205,10 +207,13 @@ impl History {
         if !self.saved_by.contains(&agent) {
             self.saved_by.push(agent);
         }
+        // `used_time` is deducted from the next attempt's time limit, and starts again from 0 if the program fails.
+        // `saved_usage` is the total of all attempts that led up to the checkpoint.
         self.used_time.0 = self.used_time.0.saturating_add(usage.duration.0);
         self.saved_usage = self.saved_usage.followed_by(usage);
         // The task can save its progress, so its next agent need not stay for any minimum time.
         self.stay_min = DurationMs(0);
+        // A task that makes real progress between preemptions should not be given up because of their number.
         if usage.duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;
         }

@@ -17,7 +17,7 @@
 //!   own run time as a percentage of that profile's.
 //!
 //! Deadlines are on the *lease clock*, which stops during the hub's outages. `Cluster::deadline` converts a date to a
-//! reading of that clock. Callbacks such as `because` collect the earlier events that caused the current one.
+//! reading of that clock. Callbacks such as `record_cause` collect the earlier events that caused the current one.
 
 use super::FleetAgent;
 use super::leases::Released;
@@ -81,7 +81,7 @@ impl Scheduler {
     /// Grants leases, and returns whether they are the first attempts at their shards.
     ///
     /// `terms` says how long the attempt is expected to take, and how long it may take. Unless the leases are spot
-    /// checks, the events that made the shards available are passed to `because`.
+    /// checks, the events that made the shards available are passed to `record_cause`.
     pub(crate) fn assign(
         &mut self,
         e: &ShardAssigned,
@@ -89,7 +89,7 @@ impl Scheduler {
         terms: Terms,
         cluster: &Cluster,
         now: Now,
-        because: impl FnMut(EventIndex),
+        record_cause: impl FnMut(EventIndex),
     ) -> bool {
         let count = e.shards.count();
         let first_shard = e.shards.0[0].first;
@@ -97,12 +97,13 @@ impl Scheduler {
         // Only a shard that has been requeued has a `wait`.
         let is_first_attempt = e.role == Role::Work && work.wait(first_shard).is_none();
         let reserved = self.fleet[e.agent].reservation_for(&work.demand(job, first_shard));
+        // If results are recalled later, their shards' new attempts are numbered after this job-wide maximum.
         work.last_attempt = work.last_attempt.max(e.attempt);
         // If this assignment gives a reconnected agent its interrupted attempt back, take the record of that attempt,
         // so that the new lease keeps the original start time.
         let first_lease = LeaseId { job: e.job, shard: first_shard, attempt: e.attempt };
         let restored = self.attempts.take_interrupted(first_lease);
-        self.start_shards(e, job, is_first_attempt, because);
+        self.start_shards(e, job, is_first_attempt, record_cause);
 
         let are_tasks = job.has_tasks();
         assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
@@ -161,6 +162,7 @@ impl Scheduler {
         if !are_tasks {
             self.locality.record_download(job, first_shard, e.agent);
         }
+        // Placement uses these counts to spread the job over regions.
         self.locality.record_assignment(e.job, self.fleet.region_of(e.agent), count);
         is_first_attempt
     }
@@ -171,7 +173,7 @@ impl Scheduler {
         if role.is_work() { self.history(lease.job, lease.shard).attempt_number(lease.attempt) } else { lease.attempt }
     }
 
-    /// Marks assigned shards as running, and passes the events that made them available to `because`.
+    /// Marks assigned shards as running, and passes the events that made them available to `record_cause`.
     ///
     /// First attempts take untouched shards, other work takes requeued ones, and speculative attempts join a race. A
     /// spot check changes no shard's state.
@@ -180,24 +182,24 @@ impl Scheduler {
         e: &ShardAssigned,
         job: &Job,
         is_first_attempt: bool,
-        mut because: impl FnMut(EventIndex),
+        mut record_cause: impl FnMut(EventIndex),
     ) {
         if is_first_attempt {
             self.update(e.job, job, |work| {
                 for run in &e.shards.0 {
                     // The event lists only the first shard of each batch, so extend the run to the batch's end.
                     let shards = Run { last: run.last + e.batch_size - 1, ..*run };
-                    because(work.start(job, shards, e.batch_size > 1));
+                    record_cause(work.start(job, shards, e.batch_size > 1));
                 }
             });
         } else if e.role == Role::Work {
             self.update(e.job, job, |work| {
                 for shard in e.shards.iter() {
-                    because(work.retry(job, shard, e.agent, e.attempt));
+                    record_cause(work.retry(job, shard, e.agent, e.attempt));
                 }
             });
         } else if e.role == Role::Speculative {
-            because(self.start_races(e, job));
+            record_cause(self.start_races(e, job));
         }
     }
 
@@ -214,6 +216,7 @@ impl Scheduler {
         // Reserve the resources on the agent first, and then record them in the grants, whose end frees them again.
         let mut reservations = BTreeMap::new();
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
+            // A finished job has no `work`, and its leases are about to be revoked.
             let Some(work) = self.work.get(&grant.job) else { continue };
             let per_lease = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
             self.fleet.update(agent, |record| record.reserve(grant.active_count(), per_lease));
@@ -334,6 +337,7 @@ impl Scheduler {
             // Only prefetched shards queue behind the agent's other leases. A shard with a reservation starts at once.
             released.grant = (grant.assigned_at.elapsed, if is_prefetched { grant.leased_count } else { 1 });
             granted_by(grant.assigned);
+            // A task that ends before it has started must stop counting towards the limit on starting tasks.
             self.starts.remove(grant, end.shards);
             if grant.shards.is_empty() {
                 released.finished_grant = Some(released.grant);
@@ -418,32 +422,34 @@ impl Scheduler {
         }
         let (assigned_at, _) = released.grant;
         let turnaround_ms = acceptance.now.elapsed.since(assigned_at).0;
+        // An agent that delivers much of its window in one event batch is limited by the hub, and gets a larger window.
         let accepted_in_batch = self.pending_work.count_accepted(e.agent, released.count);
         self.free(end, &released, |agent| {
             if let Some(percent) = slowdown {
                 agent.record_slowdown(percent);
             }
             let task_time = if job.task_times().are_short() { Some(job.task_times().typical()) } else { None };
+            // The agent now has this job's software ready, which makes it a better target for a task that moves.
             agent.last_job = Some(e.job);
             agent.record_success(released.count, turnaround_ms, accepted_in_batch, task_time);
         });
         turnaround_ms
     }
 
-    /// Ends attempts that lost a race, and passes the winners' events to `because`. Their duration is only a lower
+    /// Ends attempts that lost a race, and passes the winners' events to `record_cause`. Their duration is only a lower
     /// bound on the time that the agent needs.
     pub(crate) fn end_lost_race(
         &mut self,
         end: LeaseEnd<'_>,
         job: &Job,
         now: Now,
-        mut because: impl FnMut(EventIndex),
+        mut record_cause: impl FnMut(EventIndex),
     ) {
         for lease in end.leases() {
             let index =
                 self.pending_work.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
             let lost = index.and_then(|index| self.pending_work.lost_races.remove(index));
-            because(lost.expect("another attempt was accepted in this batch").cause);
+            record_cause(lost.expect("another attempt was accepted in this batch").cause);
         }
         let released = self.release(end, |_| ());
         let sample = self.sample(end, job, released.grant, now);
@@ -461,6 +467,8 @@ impl Scheduler {
     }
 
     /// Measures how long an agent has spent on a grant. Returns `None` if that says little about the agent.
+    ///
+    /// `leased_count` is the number of leases that were competing for the agent's CPUs at the time of the assignment.
     fn sample(
         &self,
         end: LeaseEnd<'_>,

@@ -369,6 +369,7 @@ impl Scheduler {
         now: Now,
     ) {
         self.update(e.job, job, |work| work.requeue(job, e, agent, now));
+        // If this requeue makes the job fail later in the batch, `cause` is reported as the cause of that failure.
         self.pending_work.requeued = cause.map(|cause| (e.job, cause));
     }
 
@@ -436,6 +437,7 @@ impl Scheduler {
         // A job that returns to the queue normally gets no fair-share credit for the time that it was away. One that
         // ran out of escrow and was topped up in the same batch was never idle, so it keeps its place.
         let activity = if work.starved_at == Some(now) { Activity::Continuous } else { Activity::Arriving };
+        // This remembers the time for the test above, in case the job is about to be topped up.
         work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
         self.list_entries(id, job, activity);
@@ -470,10 +472,12 @@ impl Scheduler {
         self.locality.forget_job(id);
         self.end_shortages_of(id);
         self.track_records.forget_job(id);
+        // The job's shards need no retry any more, and its lost races end together with all of its other leases.
         self.pending_work.ended_leases.retain(|ended| ended.requeue.job != id);
         self.pending_work.lost_races.retain(|lost| lost.lease.job != id);
         // This cancels the next scheduled reservation of credits for the job's running tasks.
-        self.attempts.read_meter(id, Default::default(), None);
+        self.attempts.mark_meter_read(id, Default::default(), None);
+        // The rules revoke the remaining leases of the jobs that are listed in `finished`.
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());
     }
 }

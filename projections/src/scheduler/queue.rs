@@ -393,6 +393,7 @@ impl Queue {
         passed: &Passed,
     ) -> Option<QueuePosition> {
         let search = Search { requirement_class, free_capacity, passed, progress: &Progress::ALL };
+        // All projects are in one group, whose key is `()`. Each level fills in its own virtual time in the position.
         self.projects.first(requirement_class, (), |project_time, project| {
             Some(QueuePosition { project_time, ..self.first_of_project(&search, project)? })
         })
@@ -421,6 +422,7 @@ impl Queue {
                 keys.find(|(_, _, job, entry)| !search.passed.entries.contains(&(*job, *entry)))?;
             Some(QueuePosition { project, owner, job_time, job, entry, ..QueuePosition::default() })
         };
+        // A project is throttled at its quota of running shards. Its retries already count towards that quota.
         let may_start = |progress: &&Progress| **progress == Progress::Retrying || !self.is_throttled(project);
         search.progress.iter().filter(may_start).filter_map(first_with_progress).min()
     }
@@ -539,6 +541,7 @@ impl Queue {
             self.entries.remove(&old.key(job, waiting));
         }
         for waiting in &new.entries {
+            // A search descends from projects to owners to entries, so the entry has to be listed on all three levels.
             self.entries.insert(new.key(job, waiting), waiting.size);
             self.owners.list(waiting.requirement_class, project, owner);
             self.projects.list(waiting.requirement_class, (), project);

@@ -259,6 +259,7 @@ impl JobWork {
                 ShardState::Leased | ShardState::Pending(_) | ShardState::Queued(_) | ShardState::Backoff(_)
             );
             assert!(can_finish, "shard {shard} cannot finish while it is {:?}", self.state(shard));
+            // The attempt number is 0 because no accepted built-in result is involved.
             self.close_record(job, shard, 0);
         }
         assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");
@@ -306,6 +307,7 @@ impl JobWork {
     /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended.
     pub(crate) fn requeue(&mut self, job: &Job, e: &ShardRequeued, agent: AgentId, now: Now) {
         for shard in e.shards.iter() {
+            // Only the first task of a batch is charged with the attempt. The others become untouched again.
             self.shorten_batch(job, shard, 1, now.index);
             match self.state(shard) {
                 ShardState::Leased | ShardState::Pending(_) | ShardState::Rerunning(_) => {}
@@ -349,6 +351,7 @@ impl JobWork {
             let is_restored = history.failed_attempts.lost.contains(&(agent, attempt));
             let expected = if is_restored { history.last_attempt } else { history.last_attempt + 1 };
             assert!(attempt == expected, "attempt numbers must be consecutive");
+            // A restored attempt no longer counts as lost. For any other attempt, this does nothing.
             history.failed_attempts.forget_loss(agent, attempt);
             *state = ShardState::Leased;
         });

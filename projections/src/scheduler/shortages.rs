@@ -54,6 +54,7 @@ impl Scheduler {
         let age = now.elapsed.since(grant.assigned_at.elapsed);
         // Leases that the agent had at its previous report have met the same shortage.
         let same_shortage = agent.shortage.filter(|earlier| earlier.reported > grant.assigned);
+        // A shard that had the agent to itself cannot blame the shortage on others, so it is not held back below.
         let was_alone = grant.leased_count == 1 && agent.leases == 1 && same_shortage.is_none();
 
         let mut until = (now.elapsed.after(duration(grant, age)), e.job);

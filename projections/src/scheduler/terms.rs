@@ -222,6 +222,7 @@ impl Scheduler {
     pub(crate) fn renew_all(&mut self, agents: impl Iterator<Item = AgentId>, cluster: &Cluster, at: Timestamp) {
         for agent in agents {
             self.leases.retime(agent, |grant| {
+                // A deadline of zero marks leases that have to end at once, for example because consent was withdrawn.
                 let is_being_revoked = grant.deadline == Deadline::default();
                 if !is_being_revoked {
                     grant.renew(cluster, at);
@@ -263,6 +264,7 @@ impl Scheduler {
         cluster: &Cluster,
         at: Timestamp,
     ) {
+        // Only a live attempt at a task has phases.
         let (Some(grant), Some(tasks), Some(limit)) =
             (self.leases.find(agent, status.lease), job.tasks(), job.time_limit(status.lease.shard))
         else {
@@ -280,6 +282,7 @@ impl Scheduler {
         let assigned = grant.assigned;
         // The new timeout counts from now. `extend_limit` never lowers the limit.
         let timeout_at = cluster.deadline(at.after(timeout));
+        // A withdrawn grant's limit was cleared so that it cannot be renewed, and has to stay that way.
         if grant.withdrawn.is_none() {
             self.leases.extend_limit(agent, assigned, timeout_at);
         }

@@ -217,6 +217,7 @@ impl Blobs {
         let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
         for (((_, job), digest), _) in holds.take_while(|(((entry_project, _), _), _)| *entry_project == project) {
             let blob = self.get(project, digest).expect("a blob exists while it is held");
+            // This job is one of the referrers, so a second one means that another job keeps the blob too.
             let is_shared = blob.is_uploaded || blob.pin_count > 0 || self.referrers(project, digest).nth(1).is_some();
             footprints.entry(*job).or_default().add(blob.bytes, is_shared);
         }
@@ -339,6 +340,8 @@ impl Blobs {
     }
 
     /// Records a blob, which its job or else the upload then references. `role` is what the blob is to that job.
+    ///
+    /// `stored_by` is the user towards whose storage the blob counts, if the project does not have the blob yet.
     pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, role: BlobRole, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
             let blob =
@@ -371,6 +374,7 @@ impl Blobs {
 
     /// Records a client's upload. It does not rename a colleague's upload of the same contents.
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
+        // Look for a colleague's upload first, because `record` overwrites the name that has to be restored below.
         let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.pin_count > 0);
         let colleagues_upload = existing.filter(|blob| blob.owner != user).cloned();
         // The role matters only if a job has written the blob. The files that a job names are its outputs.
@@ -397,6 +401,8 @@ impl Blobs {
         for digest in digests {
             if self.visible(project, digest).is_some() {
                 self.update(project, *digest, |blob| {
+                    // A job keeps its implicit inputs until it is deleted. An explicit upload needs no such help,
+                    // because it keeps the blob itself.
                     blob.is_implicit |= !blob.is_uploaded;
                     blob.pin_count = blob.pin_count.saturating_add(1);
                     blob.used_at = at;
@@ -433,6 +439,8 @@ impl Blobs {
     ) -> Option<(Digest, Blob)> {
         let digest = self.added.get_mut(&job).filter(|added| added.len() > ADDED_BLOBS_MAX)?.pop_front()?;
         let evicted = self.get(project, &digest).expect("a blob exists while it is held").clone();
+        // The blob now counts among those of the job's tasks, so the job gives up its reference in this index. `update`
+        // then removes the blob from the index, unless something else references it.
         self.record_of_task(project, job, owner, evicted.bytes);
         self.remove_reference(project, digest, job);
         self.update(project, digest, |blob| blob.used_at = now.at);
@@ -470,6 +478,7 @@ impl Blobs {
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, outputs: Outputs, at: Timestamp) {
         self.forget_all_uploads(job);
         self.added.remove(&job);
+        // A job can end before its manifest is read. Blobs must no longer be spared for that manifest.
         self.set_manifest_unread(project, job, false);
         for (digest, is_output) in self.referenced_by(project, job) {
             let is_kept = (is_output && outputs == Outputs::Keep)
@@ -482,6 +491,7 @@ impl Blobs {
                 if is_kept {
                     blob.finished_count += 1;
                 }
+                // An upload's retention period starts again when a job that used it finishes.
                 blob.used_at = at;
             });
         }
@@ -496,6 +506,7 @@ impl Blobs {
         }
         for (digest, _) in self.referenced_by(project, job) {
             self.remove_reference(project, digest, job);
+            // `finish_job` has counted every blob that the job still references.
             self.update(project, digest, |blob| blob.finished_count -= 1);
         }
     }

@@ -200,6 +200,7 @@ impl Tenants {
                 project.quota_set = index;
             }
             Event::ProjectRetentionSet(e) => self.project_mut(e.project).retention = e.period,
+            // `None` leaves the period as it is, whereas `Some(None)` removes the limit.
             Event::RetentionChanged(e) => self.cluster_retention = e.period.unwrap_or(self.cluster_retention),
             Event::ProjectDeleted(e) => {
                 self.project_mut(e.project).deleted = Some(index);
@@ -250,6 +251,8 @@ impl Tenants {
         if let Some(expired) = self.expired_request(scope, now.elapsed) {
             self.forget(scope, expired);
         }
+        // There are two expiry indexes: this one finds a scope's oldest key, and `request_expiries` serves the sweep
+        // over all scopes.
         self.project_request_expiries.insert((scope, (expires_at, idempotency)));
         let user = self.user_of(by.key);
         let prior = PriorRequest { request: by.request, index: now.index, expires_at, user };

@@ -254,6 +254,8 @@ impl Users {
             Some(id) => ensure(self.require(id)?.project == e.project, || Rejection::not_found(format!("user {id}")))?,
             None => self.check_new_name(if e.is_invitation { "/name" } else { "/label" }, e.project, &e.label)?,
         }
+        // Keys are never forgotten, so their number is limited. Keys without a project are counted under the default
+        // ID.
         let project_count = self.key_counts.get(&e.project.unwrap_or_default()).copied().unwrap_or(0);
         let user_count = e.user.map_or(0, |user| self.user_keys.of(user).take(USER_KEYS_MAX).count());
         let has_room = project_count < PROJECT_KEYS_MAX && user_count < USER_KEYS_MAX;
@@ -289,6 +291,7 @@ impl Users {
         let user = self.require(id)?;
         let is_active_admin =
             |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
+        // A user without a project holds cluster-wide keys, which `check_operator_remains` protects instead.
         let Some(project) = user.project else { return Ok(()) };
         if !is_active_admin(id) {
             return Ok(());
@@ -365,6 +368,7 @@ impl Users {
             self.names.insert(name_key(project, &label), id);
             self.users.insert(id, User { name: label.clone(), project, role, removed: None });
         } else if is_invitation {
+            // A user has at most one open invitation, so the new one ends any earlier one.
             self.revoke_where(index, |key| key.is_invitation && key.user == user);
         }
         let id = KeyId::from_event(index);
@@ -382,6 +386,7 @@ impl Users {
             digest,
             revoked: None,
         };
+        // This index lets admission refuse to end the last key that can operate the cluster.
         self.permanent_admins.set_member(id, key.is_permanent_admin());
         self.keys.insert(id, key);
         if let Some(user) = user {

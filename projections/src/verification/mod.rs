@@ -150,8 +150,11 @@ impl Verification {
         // A row does not say when its checkpoints were saved, so those count from the job's submission.
         if !row.resumed_from.is_empty() {
             let (job, _) = row.ran_as();
+            // A job's ID is the index of the event that submitted it.
             started = Some(EventIndex(job.0));
         }
+        // `None` sorts before every event. An agent without a verdict therefore never matches, and any verdict matches
+        // a row whose start is unknown.
         row.has_succeeded
             && row.contributors().any(|agent| self.verdict_for_tasks(project, agent, row.program) > started)
     }
@@ -205,6 +208,7 @@ impl Verification {
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
         let verify = job.submitted.verify;
         let reputation = &self.trust[id];
+        // A result is chosen at most once, even if several agents then check it.
         let wanted_percent = self.checks_percent(verify).min(100);
         let is_standard = matches!(verify, None | Some(Verify::Standard));
         // Check an agent more often for a while if one of its provider's agents was proven wrong. They tend to be wrong
@@ -290,6 +294,8 @@ impl Verification {
         } else if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;
         }
+        // `remove_job` drops the running tally too, so the final one is inserted afterwards. It stays until the job
+        // retires.
         self.remove_job(id);
         self.jobs.insert(id, checks);
     }

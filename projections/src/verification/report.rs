@@ -64,6 +64,7 @@ impl JobChecks {
         let all_missed = self.confirmed_count == 0 && self.missed_count > 0;
         let has_evidence = self.recent.count > 0 || job.is_critical();
         if verify == Some(Verify::None) || !has_evidence || all_missed || self.is_unconfirmed {
+            // Nothing vouches for the results, so the bound says that all of them may be wrong.
             return ("none", "1".into());
         }
         // A job that has missed any check gets only the standard assurance, whatever it asked for.

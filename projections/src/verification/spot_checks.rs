@@ -289,6 +289,7 @@ impl SpotChecks {
         now: Now,
     ) -> Option<&SpotCheck> {
         let check = Arc::make_mut(self.open.get_mut(&(job, shard)).filter(|check| check.attempt == attempt)?);
+        // The check may be waiting already, in which case its old entry has to leave the index.
         if let Some(old) = check.ready_at.replace(now.elapsed.after(delay)) {
             self.waiting.remove(&(old, job, shard));
         }
@@ -304,6 +305,7 @@ impl SpotChecks {
             && check.attempt == lease.attempt
             && check.attempt - check.result.lease.attempt <= EXCUSED_ATTEMPTS_MAX
         {
+            // This is the check's latest attempt, so its agent is the last one that was asked.
             Arc::make_mut(check).asked.pop();
         }
     }
@@ -362,8 +364,10 @@ impl SpotChecks {
     /// Remembers a confirmed result that rests on a single verifier, in case that verifier is discredited later.
     pub(crate) fn record_verifier(&mut self, check: &SpotCheck) {
         let mut verifiers = check.confirmations();
+        // The pattern matches only if there is exactly one confirmation.
         let (Some(verifier), None) = (verifiers.next(), verifiers.next()) else { return };
         let results = self.sole_confirmations.get_or_default((check.result.lease.job, verifier.agent));
+        // The positions only keep the results in order, so that the oldest one can be dropped at the limit.
         let next_position = results.last().map_or(0, |(last, _)| last + 1);
         results.insert(next_position, check.candidate());
         if results.len() > CONFIRMATIONS_MAX {
@@ -399,6 +403,7 @@ impl SpotChecks {
         for shard in unconfirmed.filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.take_unconfirmed(job, shard);
         }
+        // The samplers and the confirmations are all taken out, and whatever is not forgotten is put back.
         for (agent, sampler) in self.samplers.take_of(job) {
             if sampler.reservoir.is_none_or(|result| !is_forgotten(result.lease.shard)) {
                 self.samplers.insert((job, agent), sampler);

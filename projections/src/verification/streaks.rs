@@ -62,6 +62,7 @@ impl Streaks {
         streak.failure_count = streak.failure_count.saturating_add(1);
         streak.failed_at = now;
         if streak.failure_count >= FAILURES_MIN && streak.until <= now {
+            // A new streak has a pause of 0, which the clamp raises to the minimum.
             streak.pause = DurationMs((streak.pause.0 * PAUSE_FACTOR).clamp(PAUSE_MS_MIN, PAUSE_MS_MAX));
             streak.until = now.after(streak.pause);
         }

@@ -66,6 +66,7 @@ impl TrackRecord {
     /// Extends or ends the agent's run of failures. A success that began before them says nothing about them, because
     /// the agent may have broken since.
     pub(crate) fn count_ending(&mut self, ended: &EndedAttempt, has_succeeded: bool) {
+        // If the attempt's start was not recorded, the event that ended it stands in.
         let assigned = ended.start.map_or(ended.recorded, |start| start.index);
         if self.failures_in_row == 0 {
             self.failing_since = assigned;
@@ -81,6 +82,7 @@ impl TrackRecord {
     ///
     /// `by` has the agents that had the result which stands.
     pub(crate) fn contradict(&mut self, report: &ReportedOutcome, by: &[AgentId]) {
+        // The rules ask only whether more than one agent has contradicted this one, so two are enough to remember.
         for agent in by {
             if self.contradicted_by.len() < 2 && !self.contradicted_by.contains(agent) {
                 self.contradicted_by.push(*agent);
@@ -185,7 +187,8 @@ impl TrackRecords {
         self.excluded_by.get(&agent).map_or(&[], |jobs| jobs)
     }
 
-    pub(crate) fn add_excluded_by(&mut self, agent: AgentId, job: JobId, at: Timestamp) {
+    /// Adds a job to the front of the list that [`Self::excluded_by`] returns.
+    pub(crate) fn list_excluding_job(&mut self, agent: AgentId, job: JobId, at: Timestamp) {
         let jobs = self.excluded_by.get_or_default(agent);
         jobs.retain(|(other, _)| *other != job);
         jobs.insert(0, (job, at));

@@ -186,6 +186,7 @@ impl Trust {
             // A quarantined agent that loses a dispute is suspended. Otherwise it would get the same shard again and
             // again, and the job would never finish.
             TrustReason::Outvoted | TrustReason::Refuted => old.trust_level == TrustLevel::Quarantined,
+            // Any other change keeps a suspension only for as long as the agent stays in quarantine.
             _ => trust_level == TrustLevel::Quarantined && old.is_suspended,
         };
         let is_release = matches!(trust_level, TrustLevel::Probation | TrustLevel::Trusted);
@@ -233,7 +234,10 @@ impl Trust {
         self.reputations.remove(&id);
     }
 
+    /// Counts a confirmed result of an agent. `is_independent` says that an anchor or, in a cluster without anchors,
+    /// another provider has confirmed it. Only such a confirmation helps to release the agent's holdback.
     pub(crate) fn record_confirmation(&mut self, id: AgentId, is_independent: bool) {
+        // Each confirmation lets an agent on probation hold twice as many leases.
         self.double_lease_limit(id);
         let reputation = self.reputation_mut(id);
         reputation.confirmed_in_row += 1;

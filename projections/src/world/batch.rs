@@ -99,7 +99,7 @@ impl CurrentBatch {
     /// Records a cause of the current decision.
     ///
     /// The cause is an earlier event, and goes into the current event's metadata, for explanations. `None` is ignored.
-    pub fn because(&mut self, cause: impl Into<Option<EventIndex>>) {
+    pub fn record_cause(&mut self, cause: impl Into<Option<EventIndex>>) {
         let Some(new_cause) = cause.into() else { return };
         // `cause` is the latest one. `causes` lists them all in order, but stays empty until there are two.
         let EventMetadata { cause, causes, .. } = &mut self.metadata;

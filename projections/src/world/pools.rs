@@ -25,6 +25,7 @@ impl World {
         }
         let fleet = self.scheduler.fleet();
         let mut samples = Vec::from_iter(pool.samples.iter().map(Cow::Borrowed));
+        // The pool may be able to start a machine that it has not started so far, so add what its settings allow.
         samples.push(Cow::Owned(best_allowed(pool, demand, self.elapsed())));
         samples.retain(|sample| fleet.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
@@ -45,6 +46,7 @@ impl World {
         if samples.iter().any(|sample| sample.stays_for(stay_min)) {
             return None;
         }
+        // Some machine meets the demand, so the obstacle is that none stays long enough.
         if !samples.is_empty() {
             return Some(format!("time limit less drain timeout>={}s", stay_min.0 / 1000));
         }
@@ -86,6 +88,7 @@ impl World {
             .filter(|entry| CommandConsent::owner_in(entry).is_none())
             .filter(|entry| existing.is_none_or(|existing| !existing.contains(entry)));
         added.find(|entry| {
+            // `have_agreed` tests a whole list of projects, so give it a list that has only this entry.
             let given = CommandConsent { projects: vec![entry.to_string()], ..CommandConsent::default() };
             !self.tenants.projects().any(|(project, _)| self.have_agreed(poll.provider, &given, project))
         })

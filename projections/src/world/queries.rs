@@ -278,6 +278,7 @@ impl World {
         let spec = stage.spec(&job.submitted);
         // A retry of a shard that has a checkpoint is asked only for the remaining cells.
         let payload = match self.remaining_part(lease.job, lease.shard, adapters) {
+            // The remaining cells are shard 0 of their own plan.
             Some(rest) if lease.attempt > 1 => adapter.payload(spec, &rest.plan, 0),
             _ => adapter.payload(spec, &stage.plan_body, stage.local(lease.shard)),
         };
@@ -294,6 +295,7 @@ impl World {
         adapters: &'w dyn Adapters,
     ) -> Option<ShardPart<'w>> {
         let (stage, remaining) = self.remaining_cells(lease.job, lease.shard, adapters)?;
+        // A checkpoint has to cover at least one cell, and to leave at least one for the shard's result.
         let end = remaining.start.checked_add(cells).filter(|end| cells > 0 && *end < remaining.end)?;
         Some(ShardPart::new(stage, lease.shard, remaining.start..end))
     }

@@ -99,6 +99,8 @@ impl World {
     }
 
     /// Records the new head in the jobs that the last batch has finished, including those that it has retired at once.
+    ///
+    /// The *head* identifies the log up to the end of that batch, so it is not yet known when a job finishes.
     pub(crate) fn record_endings(&mut self) {
         for id in self.jobs.take_ended() {
             if self.jobs.get(id).is_some() {

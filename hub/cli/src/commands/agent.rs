@@ -179,7 +179,7 @@ fn allow_open_files() {
     }
 }
 
-/// Claims a data directory, and runs an agent until it stops or loses the directory's lock.
+/// Locks a data directory, and runs an agent until it stops or loses the directory's lock.
 fn run_agent(global: &Global, options: Options) -> CommandResult {
     allow_open_files();
     let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
@@ -194,7 +194,7 @@ fn run_agent(global: &Global, options: Options) -> CommandResult {
     let lifetime = if is_ephemeral { agent::Lifetime::Ephemeral } else { agent::Lifetime::Persistent };
     let lock = |chosen| agent::data_directory(chosen, lifetime, lifecycle.token.as_ref());
     let (mut config, mut data) = if let Some(chosen) = options.data.clone() {
-        // Check the options before claiming the directory, so that an invalid command leaves it untouched.
+        // Check the options before locking the directory, so that an invalid command leaves it untouched.
         let config = configure(options, &chosen)?;
         (config, lock(Some(chosen))?)
     } else {

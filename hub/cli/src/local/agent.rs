@@ -281,7 +281,7 @@ impl Commands {
 /// Fails if the directory is in use or cannot be created, or if there is neither a token nor an enrolled agent.
 pub fn data_directory(chosen: Option<PathBuf>, lifetime: Lifetime, token: Option<&Token>) -> Result<DataDir, Failure> {
     let is_ephemeral = lifetime == Lifetime::Ephemeral;
-    let claimed = match (chosen, token) {
+    let locked = match (chosen, token) {
         (Some(chosen), Some(_)) => DataDir::open(&chosen),
         (None, Some(_)) if is_ephemeral => DataDir::ephemeral(&location::scratch_root()),
         (None, Some(token)) => {
@@ -298,7 +298,7 @@ pub fn data_directory(chosen: Option<PathBuf>, lifetime: Lifetime, token: Option
             DataDir::open(&enrolled_directory(chosen)?)
         }
     };
-    claimed.map_err(lock_failure)
+    locked.map_err(lock_failure)
 }
 
 pub fn lock_failure(error: LockError) -> Failure {

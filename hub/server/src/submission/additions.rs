@@ -98,7 +98,7 @@ impl Submitter<'_> {
             let lineage = lineage::of_inputs(&hub, &fact).map_err(planning_problem)?;
             let job = Owner::KeptBy(fact.project, id);
             let mut inputs = new_to(&hub, job, &fact.inputs)?;
-            // A private blob is held again, which uses up its claim, unless only this job still has it.
+            // A private blob is referenced again, which uses up its pin, unless only this job still has it.
             inputs.retain(|digest| {
                 hub.read(|world| world.tenants.blobs().get(fact.project, digest).is_some())
                     || view.bytes_for(Owner::PrivateTo(id), digest).is_err()

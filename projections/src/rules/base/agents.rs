@@ -37,6 +37,7 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
     if let Some(user) = world.agents.pools().user_of_machine(e.enrolment) {
         world.scheduler.fleet_mut().set_owner(id, user, &world.agents[id].capabilities);
     }
+    // The agent has no session yet. The countdown makes sure that it is forgotten even if it never connects.
     restart_absence(world, id);
 }
 
@@ -49,6 +50,8 @@ pub fn availability_changed(world: &mut World, id: AgentId) {
 
 /// Ends a session whose connection has closed or broken.
 pub fn lost(world: &mut World, e: &AgentLost) {
+    // The grace is how long the agent keeps its leases. The more clearly an agent has announced its end, the less
+    // reason there is to wait for its return.
     let grace = if e.reason == LostReason::Left {
         Grace::None
     } else if world.agents[e.agent].session.is_some_and(|session| session.is_shutting_down) {
@@ -149,6 +152,7 @@ pub fn forget_expired(d: &mut Decider<'_>) {
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
         // Get everything that is held, by asking what is releasable at the latest possible time.
+        // The number of confirmations then makes no difference, so 0 will do.
         let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;
@@ -166,7 +170,7 @@ pub fn forget_expired(d: &mut Decider<'_>) {
 pub fn forgotten(world: &mut World, id: AgentId) {
     assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
     // For explanations, record the cause: the end of the agent's last session or, failing that, its enrolment.
-    world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
+    world.batch.record_cause(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));
     world.agents.forget(id);
     world.scheduler.forget_agent(id);
     world.aggregation.chains_mut().forget(id);

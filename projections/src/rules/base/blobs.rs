@@ -122,6 +122,7 @@ pub fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     if !world.tenants.blobs().has_uploads(job) {
         return;
     }
+    // Uploads are recorded under the event that granted the lease, which can be looked up only while the lease is live.
     for shard in shards.iter() {
         if let Some(grant) = world.scheduler.leases().find(agent, LeaseId { job, shard, attempt }) {
             world.tenants.blobs_mut().forget_uploads(job, (grant.assigned, shard));

@@ -99,6 +99,8 @@ impl<'a> Decider<'a> {
         self.world.assert_settled();
         let forfeits = self.world.verification.trust().forfeits();
         assert!(self.forfeit_count == forfeits.len(), "an agent must forfeit its holdback in the batch of the verdict");
+        // The agenda tells the leader when to start the next batch: at once if there is a backlog, or else when a wait
+        // ends.
         *self.agenda =
             Agenda { is_caught_up: !self.has_backlog, wait_ends_at: self.wait_ends_at.get(), current_job: None };
         self.decisions

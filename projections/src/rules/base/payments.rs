@@ -89,6 +89,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
     // An agent is listed once for each of its results, and its share is in proportion to their number.
     for results in partners.chunk_by(|a, b| a == b) {
         let agent = results[0];
+        // The factor of 2 leaves the other half of the shortfall to the agent that recomputed the results.
         let due = Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count));
         // `held` returns a new map, so removing an entry from it changes no state.
         let amount = d.world.ledger.holdback().held(agent).remove(&project).unwrap_or_default().min(due);
@@ -114,6 +115,8 @@ pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
 
 /// Takes the holdback of agents that lost a verdict in this batch.
 pub fn forfeit_holdback(d: &mut Decider<'_>) {
+    // This step runs twice in a batch, and cannot take agents off the list. `forfeit_count` marks how far it has got,
+    // so that each entry is handled once.
     while let Some(&agent) = d.world.verification.trust().forfeits().get(d.forfeit_count) {
         d.forfeit_count += 1;
         for (project, amount) in d.world.ledger.holdback().held(agent) {

@@ -57,8 +57,9 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
 
 /// Puts recalled shards back into the queue.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
-    world.batch.because(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
+    world.batch.record_cause(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
     world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);
     world.jobs.advance(e.job, Progress::Requeued, e.shards.count());
+    // The job's evidence digest covers the events that accepted these results, so it has to cover their recall too.
     add_evidence(world, e.job);
 }

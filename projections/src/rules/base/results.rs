@@ -19,7 +19,7 @@ pub fn mark_accepted<'e>(world: &mut World, e: &'e ResultAccepted, outcome: Outc
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
     // `received` is the event that delivered the results. It is recorded as the cause of this one, for explanations.
     let received = world.aggregation.chains_mut().decide(e.agent, first, e.shards.count(), outcome);
-    world.batch.because(received);
+    world.batch.record_cause(received);
     LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received }
 }
 

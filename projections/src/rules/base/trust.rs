@@ -8,7 +8,7 @@ use forge_event::{AgentId, TrustLevel, TrustReason};
 pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: TrustReason) {
     let trust = world.verification.trust();
     let (change, cause) = trust.describe_change(agent, reason, world.verification.spot_checks(), world.now());
-    world.batch.because(cause);
+    world.batch.record_cause(cause);
     world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
     world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_holdback_frozen());
     sync_lease_limit(world, agent);

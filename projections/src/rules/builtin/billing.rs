@@ -25,6 +25,7 @@ pub fn bill(world: &mut World, e: &ResultAccepted) {
         let cpu_ns = world.ledger.estimated_cpu_ns(job, record, &e.shards);
         world.ledger.add_cpu_time(record.project(), world.tenants.user_of(record.by.key), cpu_ns, world.at);
     }
+    // A bill has a single rate, so shards with different prices are billed separately.
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
         // `partners` are the agents that were first paid for the same work. They share the cost if the hub's
         // verification budget falls short.

@@ -58,6 +58,7 @@ pub fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
     let resume = |shard| {
         let partial = world.aggregation.partial_shards().get(e.job, shard)?;
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
+        // The next attempt skips the cells that were folded earlier, and those that this checkpoint adds.
         let from = partial.cells_done + checkpoint.cells;
         // Resume only if the attempt was interrupted rather than wrong. An orphaned shard has had its first cells
         // recalled, so it has to start over.
@@ -85,7 +86,7 @@ pub fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
 pub fn resumed(world: &mut World, e: &ShardResumed, adapters: &dyn Adapters) {
     let checkpoint = world.aggregation.partial_shards_mut().resume(e);
     fold(world, e.job, e.agent, &[e.shard], &checkpoint.inline, adapters);
-    world.batch.because(checkpoint.received);
+    world.batch.record_cause(checkpoint.received);
 }
 
 /// Forgets the progress of requeued shards that can no longer be trusted.

@@ -46,6 +46,8 @@ pub fn blob_recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
         let role = if e.name.is_some() { BlobRole::Output } else { BlobRole::Other };
         return blobs::record_from_hub(world, job, e, role);
     };
+    // An agent's blob is recorded twice: here against the upload limit of its attempt, and below as a blob of the
+    // project.
     blobs::count_upload(world, e, agent, lease);
     let owner = world.tenants.user_of(world.jobs[job].by.key);
     let now = world.now();

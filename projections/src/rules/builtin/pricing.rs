@@ -94,6 +94,8 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     let project = job.project();
     let is_admitted = job.funding.is_some();
     let price = stage_price(world, e.job).expect("a funded job has a price");
+    // The ledger sets aside the part that pays for spot checks, and the job then adds the price to its total. The
+    // ledger goes first, because it reads the job's total from before this stage.
     world.ledger.fund_stage(e.job, job, price, e.amount);
     world.jobs.fund_stage(e.job, price, world.batch.index);
 
@@ -108,5 +110,5 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
         world.scheduler.queue_shards(e.job, job, &[stage.shards], stage.planned);
     }
     // For explanations, record the event that planned the stage as the cause of this one.
-    world.batch.because(stage.planned);
+    world.batch.record_cause(stage.planned);
 }

@@ -21,8 +21,6 @@
 //!
 //! A shard that was resumed from a checkpoint may have lost only its first cells. If an attempt at its remaining cells
 //! is under way, the shard is called an *orphan*, and starts from its first cell once that attempt has ended.
-//!
-//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::billing::refund_discarded_stages;
 use super::spot_checks;
@@ -134,6 +132,8 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         }
     }
     let shards = Runs(dropped.runs().collect());
+    // The shards are listed for a later decision to requeue. Their spot checks concern results that no longer exist,
+    // and the job must stop counting them as folded, or its stage could finish without them.
     mark_recalled(world, id, &shards);
     spot_checks::forget(world, id, &shards);
     if !shards.is_empty() {
@@ -148,6 +148,7 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
         shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
     if !orphans.is_empty() {
         let orphans = Runs::unsorted(orphans);
+        // Unlike in `rerun`, there is no progress to undo, because these results were never counted as folded.
         mark_recalled(world, id, &orphans);
         spot_checks::forget(world, id, &orphans);
     }
@@ -163,11 +164,12 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
     world.verification.recalls_mut().doubt((e.job, doubted), None);
     for shard in e.shards.iter() {
         let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
-        world.batch.because(wait.expect("a skipped shard has just been requeued").origin);
+        world.batch.record_cause(wait.expect("a skipped shard has just been requeued").origin);
         world.scheduler.finish(e.job, &world.jobs[e.job], one(shard));
         world.aggregation.partial_shards_mut().remove(e.job, shard);
     }
     advance(world, e.job, Progress::Skipped, e.shards.count());
+    // These may have been the job's last shards, in which case its doubted stage can now be compared.
     spot_checks::try_finish_stage(world, e.job);
 }
 
@@ -202,7 +204,7 @@ pub fn compare_stages(d: &mut Decider<'_>) {
 
 /// Clears a job's doubted stages, and discards the stages after one whose results have changed.
 pub fn stages_compared(world: &mut World, e: &StagesCompared) {
-    world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
+    world.batch.record_cause(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
     world.verification.recalls_mut().clear_doubts(e.job);
     if let Some(changed_stage) = e.changed {
         let project = world.jobs[e.job].project();

@@ -32,6 +32,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted) {
             world.verification.spot_checks_mut().reopen(lease, SIGNATURE_WAIT, now);
         }
     } else {
+        // The results cover all that the checkpoints of these attempts did, so no attempt will resume from those.
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
         // This resets the agent's count of consecutive failures.
         world.verification.trust_mut().record_success(e.agent);
@@ -57,7 +58,7 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
     for position in positions {
         // For explanations, record the event that delivered the result as a cause of this one.
         let received = world.aggregation.chains_mut().void_requeued(agent, position, world.batch.index);
-        world.batch.because(received);
+        world.batch.record_cause(received);
     }
     advance(world, e.job, Progress::Voided, e.shards.count());
     // Hash this event into the job's evidence digest, which its `job.succeeded` event reports.
@@ -123,6 +124,7 @@ fn fold_signed(world: &mut World, agent: AgentId, work: &[(SignedResult, &[u8])]
         // `shards` has all the others.
         let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
         fold(world, job, agent, &shards, bytes, adapters);
+        // These shards are either complete or about to start over, so the record of their partial progress is obsolete.
         for (result, _) in group {
             world.aggregation.partial_shards_mut().remove(job, result.lease.shard);
         }

@@ -3,7 +3,7 @@
 //! A chosen result gets a *spot check*, in which another agent computes its shard again. The check is *required* if the
 //! result needs confirmation by an agent that the operator trusts, or by another provider. Here each result comes with
 //! its bytes. A *partition* is one of the accumulators into which a stage's results are merged, and holds the results
-//! of only some agents.
+//! of only some agents. A *decisive* result determines later stages or is its stage's only one.
 
 use super::independence::needs_confirmation;
 use crate::adapter::{Adapters, Estimate, Reliance};
@@ -49,6 +49,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     let partial = world.aggregation.partial_shards();
     let whole_results =
         results.iter().map(|(result, _)| result).filter(|result| partial.cells_done(job, result.lease.shard) == 0);
+    // The first shard stands for all of them, because their stage determines whether their results are decisive.
     if needs_confirmation(world, (job, shard), agent) {
         for result in whole_results {
             world.verification.spot_checks_mut().choose(Candidate { is_required: true, ..Candidate::from(*result) });

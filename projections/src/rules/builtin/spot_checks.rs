@@ -10,8 +10,7 @@
 //! agent has failed, and whose success elsewhere shows that agent to be at fault. An agent's *holdback* is the part of
 //! its earnings that is still held, and that it can forfeit.
 //!
-//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations. `note_evidence(x)`
-//! makes `x` the cause of the changes to trust levels that follow in the batch.
+//! `note_evidence(x)` makes event `x` the cause of the changes to trust levels that follow in the batch.
 
 use super::independence::{is_credible, is_independent_of};
 use crate::rules::base::decider::Decider;
@@ -66,7 +65,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
         let Candidate { result, last_attempt, is_required } = world.verification.spot_checks_mut().pop_chosen();
         let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
         assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
-        world.batch.because(result.received);
+        world.batch.record_cause(result.received);
         // The candidate's `last_attempt` includes earlier checks of this result, and the scheduler's includes retries
         // and speculative attempts. This check's attempts are numbered after both.
         let attempt = world.scheduler.history(e.job, shard).last_attempt.max(last_attempt);
@@ -98,7 +97,8 @@ pub fn assigned(world: &mut World, e: &ShardAssigned, freed_by: EventIndex) {
     for shard in e.shards.iter() {
         let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
         let opened_by = world.verification.spot_checks_mut().assign(e.agent, lease);
-        world.batch.because(opened_by.max(freed_by));
+        // The assignment needed both a ready check and an agent with room, so the later of the two events is its cause.
+        world.batch.record_cause(opened_by.max(freed_by));
     }
 }
 
@@ -114,6 +114,7 @@ pub fn reopen_unanswered(world: &mut World, end: LeaseEnd<'_>, reason: RequeueRe
     // If the lease ended before its agent had a fair chance to answer, the check does not count as unanswered.
     let had_no_chance = matches!(reason, HandedBack | HeldBack | Unfunded | Disallowed);
     for lease in end.leases() {
+        // The delay is zero because no answer is on its way, so another agent may take the check at once.
         world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
         if had_no_chance {
             world.verification.spot_checks_mut().excuse(lease);
@@ -131,6 +132,8 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     // An answer is ignored if its check has been closed, or has gone on to a later attempt.
     let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
     if was_awaited && opens_dispute {
+        // One of the two results must be wrong, although it is not known yet which. Later answers in the same dispute
+        // are not counted again.
         world.jobs.count_wrong_results(job, 1);
     }
 }
@@ -139,7 +142,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
 pub fn verified(world: &mut World, e: &ShardVerified) {
     // The evidence is the events that delivered the matching answers.
     for received in &e.evidence {
-        world.batch.because(*received);
+        world.batch.record_cause(*received);
     }
     world.verification.trust_mut().note_evidence(world.batch.index);
     for shard in e.shards.iter() {
@@ -157,6 +160,7 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         add_to_reputation(world, &check);
     }
     world.verification.count_confirmed(e.job, e.shards.count());
+    // These may have been the last checks that the stage was waiting for.
     try_finish_stage(world, e.job);
 }
 
@@ -165,6 +169,7 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     let SignedResult { agent, lease, .. } = check.result;
     let is_independent = check.confirmations().any(|verifier| may_release_holdback(world, verifier.agent, agent));
     if is_independent {
+        // The shard is now known to be computable. If it was a rerun, the agent that failed it is to blame.
         world.verification.trust_mut().resolve_rerun(lease.job, lease.shard, world.batch.index);
     }
     world.verification.record_outcome(&check.result, CheckOutcome::Confirmed);
@@ -193,7 +198,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         // `origin` is the event that last made the check ready for an agent.
-        world.batch.because(check.origin);
+        world.batch.record_cause(check.origin);
         // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
         // of counting this one as missed.
         if world.jobs[e.job].is_critical() {
@@ -207,6 +212,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
             sync_lease_limit(world, check.result.agent);
         }
     }
+    // An abandoned check no longer holds its stage back, and these may have been the last.
     try_finish_stage(world, e.job);
 }
 
@@ -242,7 +248,8 @@ pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
         if world.jobs[job].result.is_some() {
             continue;
         }
-        // Only an independent confirmation has made a result count as checked, so only that has to be undone.
+        // Two counts have to be corrected. The stage counts each agent's unchecked results, and only an independent
+        // confirmation has reduced that count.
         for Candidate { result, .. } in &results {
             if is_independent_of(world, verifier, result.agent) {
                 let stage = stage_of(world, result);
@@ -254,8 +261,10 @@ pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
         for candidate in results.iter().take(room) {
             world.verification.spot_checks_mut().choose(*candidate);
         }
+        // The job's report counts every confirmation, so all of these leave it, whether or not they are checked again.
         world.verification.count_withdrawn(job, results.len() as u64);
         world.verification.count_missed(job, results.len().saturating_sub(room) as u64);
+        // The job may already be planning its next stage or reducing its results. That has to wait for the new checks.
         if world.jobs[job].is_complete() && is_awaiting_checks(world, job) {
             world.jobs.await_verification(job);
         }

@@ -85,11 +85,14 @@ pub fn doubted(world: &mut World, e: &ResultsDoubted) {
     spot_checks::forget(world, e.job, &e.shards);
     let mut confirmable = Confirmable::default();
     for candidate in doubted {
+        // A required check accepts only an independent verifier, so a check is made required only if there is one.
         let is_required = confirmable.contains(world, &candidate.result);
         world.verification.spot_checks_mut().choose(Candidate { is_required, ..candidate });
     }
-    // For explanations, record the job's last event as the cause of this event.
-    world.batch.because(world.jobs[e.job].updated);
+    // Explanations trace this event back to the job's latest one.
+    world.batch.record_cause(world.jobs[e.job].updated);
+    // The stage finishes again once these checks are done. That is at once if the job has to wait for none of them,
+    // which happens if it has turned verification off and none is required.
     spot_checks::try_finish_stage(world, e.job);
 }
 

@@ -7,8 +7,6 @@
 //!
 //! Failures alone do not quarantine an agent, because the shard may be at fault. Instead, a failed shard becomes a
 //! *rerun*, and the agent is blamed if the shard then succeeds elsewhere.
-//!
-//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::spot_checks;
 use crate::agents::{Agent, Lost};
@@ -41,7 +39,7 @@ const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 /// `e.result` is the event that delivered the wrong result, and `e.against` has those that delivered the correct ones.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     for received in e.against.iter().chain([&e.result]) {
-        world.batch.because(*received);
+        world.batch.record_cause(*received);
     }
     world.verification.trust_mut().record_proof(e, world.agents[e.agent].provider, world.batch.index);
     // Update the error rate statistics only if the wrong result is the one that was chosen for checking. A wrong answer
@@ -77,7 +75,7 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
 
 /// Records that a provider's agents get no more work.
 pub fn provider_suspended(world: &mut World, e: &ProviderSuspended) {
-    world.batch.because(world.verification.trust().last_evidence());
+    world.batch.record_cause(world.verification.trust().last_evidence());
     world.verification.trust_mut().suspend_provider(e.provider, world.batch.index);
 }
 

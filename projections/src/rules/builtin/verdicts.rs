@@ -114,6 +114,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 
 /// Judges the spot checks that got a new answer in this batch.
 pub fn judge_answers(d: &mut Decider<'_>) {
+    // Confirmed checks are collected instead of being closed one by one, so that several can share an event.
     let mut confirmed = Vec::new();
     let answered = d.world.verification.spot_checks().answered().to_vec();
     for (job, shard) in answered {
@@ -142,6 +143,7 @@ fn receiving_events<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> 
 fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
     let job_and_attempt = |check: &SpotCheck| (check.result.lease.job, check.result.lease.attempt);
     checks.sort_unstable_by_key(|check| (job_and_attempt(check), check.result.lease.shard));
+    // A check that got several answers in this batch may be listed more than once, but can be closed only once.
     checks.dedup_by_key(|check| check.result.lease);
     for alike in checks.chunk_by(|a, b| job_and_attempt(a) == job_and_attempt(b)) {
         let (job, attempt) = job_and_attempt(&alike[0]);
@@ -252,6 +254,7 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     if is_fatal {
         fail(d, job, Failure::Unconfirmed);
     }
+    // Nothing shows which side of the dispute is wrong, so all of its agents are quarantined.
     for &SignedResult { agent, .. } in check.results() {
         if is_disputed && !d.world.verification.trust().is_removed(agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });

@@ -120,6 +120,8 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 // Keep an agent free for the check, so that other work cannot starve it.
                 let awaits_anchor = eligibility.awaits_anchor();
                 let is_awaited = |id| eligibility.allows(id) && (!awaits_anchor || d.world.agents[id].anchor);
+                // One agent is enough for one check. The empty list says that no earlier work of the check's
+                // requirement class is taken into account.
                 let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], is_awaited);
                 d.withheld.extend(agents);
                 continue;
@@ -129,6 +131,8 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 assign_check(d, &mut pending, (job, shard), agent, attempt);
             }
             Some((_, VerifierSearch::None)) | None => {
+                // Abandoning a check can lead to a verdict that recalls results or fails the job, so the assignments
+                // that were chosen before it are emitted while they are still valid.
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);

@@ -64,7 +64,7 @@ pub fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded)
 
 /// Checks a request to pin blobs. Blobs that the project no longer has are ignored; the node detects them afterwards
 /// and tells its client.
-pub fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
+pub fn admit_pin(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);
     ensure(is_valid, || Rejection::internal("claimed blobs must be sorted, unique and not too many"))
@@ -90,6 +90,7 @@ pub fn listed(world: &mut World, e: &JobInputsListed) {
     let project = world.jobs[e.job].project();
     reference_inputs(world, e.job, &e.digests);
     if e.is_complete {
+        // Unreferenced blobs were spared in case the manifest listed them. The job now holds all that it needs.
         world.tenants.blobs_mut().set_manifest_unread(project, e.job, false);
         world.jobs.finish_listing(e.job);
     }

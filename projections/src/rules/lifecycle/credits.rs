@@ -11,7 +11,6 @@
 //!   `CreditReturned` refunds them at an operator's request, and `CreditShared` helps to pay for a recomputation.
 //!
 //! An agent's *chain* lists the results that it has delivered, and keeps each until the agent has signed it.
-//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use super::jobs::funding;
 use crate::adapter::Adapters;
@@ -74,13 +73,15 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
 
 /// Takes the earnings that an event has made payable out of their agent's holdback.
 fn release_earnings(world: &mut World, e: &CreditPosted) {
+    // The event states only an amount. The ledger finds the earnings behind it again, from the agent's count of
+    // independent confirmations and from the time.
     let confirmations = world.verification.trust()[e.agent].independent_count;
     // An agent that is being forgotten gets everything that is held, as if all of it had expired.
     let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { world.elapsed() };
     let last_earned = world.ledger.release_holdback(e.agent, confirmations, expired_by);
-    world.batch.because(last_earned);
+    world.batch.record_cause(last_earned);
     if e.reason == PostReason::Verified {
-        world.batch.because(world.verification.trust().last_evidence());
+        world.batch.record_cause(world.verification.trust().last_evidence());
     }
 }
 
@@ -89,18 +90,18 @@ fn link_to_cause(world: &mut World, event: &Event) {
     match event {
         Event::CreditForfeited(e) => {
             let verdict = world.verification.trust().last_verdict(e.agent);
-            world.batch.because(verdict.expect("a forfeit follows a verdict"));
+            world.batch.record_cause(verdict.expect("a forfeit follows a verdict"));
         }
         Event::CreditReturned(e) => {
             for refund in world.ledger.refunds() {
                 if refund.agent == e.agent && refund.only.is_none_or(|(project, _)| project == e.project) {
-                    world.batch.because(refund.cause);
+                    world.batch.record_cause(refund.cause);
                 }
             }
         }
         Event::CreditShared(e) => {
             let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
-            world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
+            world.batch.record_cause(shared.expect("a payment is shared before the recomputation is paid").cause);
         }
         _ => {}
     }
@@ -110,7 +111,7 @@ fn link_to_cause(world: &mut World, event: &Event) {
 /// running, or its later stages have just been discarded.
 fn unspend(world: &mut World, id: JobId, amount: Credits) {
     let job = &world.jobs[id];
-    world.batch.because(job.ended.unwrap_or(job.updated));
+    world.batch.record_cause(job.ended.unwrap_or(job.updated));
     world.tenants.unspend(job.project(), amount, job.funding.expect("the job has reserved credits").admitted);
 }
 
@@ -118,7 +119,7 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
     for paid in &e.results {
         // `mark_paid` returns the event that billed for the results.
-        world.batch.because(world.ledger.mark_paid(e, paid));
+        world.batch.record_cause(world.ledger.mark_paid(e, paid));
         let accrual = TransferId::from_event(world.batch.index);
         match e.purpose {
             // A stopped attempt has no result to sign, so its pay goes into the holdback at once.
@@ -146,7 +147,7 @@ fn void_results(world: &mut World, e: &CreditVoided) {
                 let received = world.aggregation.chains_mut().void(*agent, position);
                 ended.unwrap_or(received)
             });
-            world.batch.because(cause);
+            world.batch.record_cause(cause);
         }
         // Voided results no longer count towards the time by which the agent has to sign.
         world.aggregation.chains_mut().refresh_deadline(*agent);

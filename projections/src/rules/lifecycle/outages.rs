@@ -23,6 +23,8 @@ pub fn pause_or_resume(d: &mut Decider<'_>) {
     if pause_end(&d.world).is_some_and(|end| end <= d.world.at) {
         d.emit(LeasesResumed { missing: d.world.agents.losses().missing_count() });
     }
+    // The clock stops when the hub has lost contact with its agents, so that their leases do not all expire. Without
+    // jobs, there is nothing to protect.
     let agents = &d.world.agents;
     if d.world.scheduler.has_jobs() && agents.losses().calls_for_pause(agents.connected_count(), d.world.now().lease) {
         d.emit(LeasesPaused { missing: agents.losses().missing_count() });
@@ -37,14 +39,14 @@ pub fn pause_end(world: &World) -> Option<Timestamp> {
 
 pub fn paused(world: &mut World) {
     let now = world.now();
-    world.batch.because(world.agents.losses().latest());
+    world.batch.record_cause(world.agents.losses().latest());
     world.agents.losses_mut().pause(now);
     world.cluster.timeline_mut().pause();
 }
 
 pub fn resumed(world: &mut World) {
     let now = world.now();
-    world.batch.because(world.agents.losses().paused_by());
+    world.batch.record_cause(world.agents.losses().paused_by());
     world.agents.losses_mut().resume(now);
     world.cluster.timeline_mut().resume();
     world.cluster.end_outage(now);

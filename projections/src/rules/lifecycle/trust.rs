@@ -74,6 +74,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
         // A refuted agent forfeits its holdback, or its wrong results would be paid for once it leaves quarantine.
         world.verification.trust_mut().record_verdict(e.agent, world.batch.index);
     }
+    // Other reasons, such as repeated failures or an operator's request, leave the agent's results in place.
     if e.reason.is_dispute() || matches!(e.reason, TrustReason::Suspended | TrustReason::InvalidResult) {
         recall_everything(world, e.agent, adapters);
     }

@@ -43,6 +43,7 @@ impl World {
         let pools = self.agents.pools();
         // A new pool's first poll is recorded in order to create it, and starts no machine.
         let Some(id) = pools.named(poll.provider, &poll.name) else { return Some(0) };
+        // A poll with neither a list of machines nor an error says nothing about the engine.
         if poll.listed.is_none() && poll.error.is_none() {
             return None;
         }
@@ -91,6 +92,7 @@ fn take_inventory(
         // A machine is not needed if enough others are coming, or if it was requested before the pool's settings
         // changed.
         let is_needless = coming_count >= needed_count || machine_id < pool.declared;
+        // A machine without an agent is useless once its token has stopped working.
         if machine.agent.is_none() && !can_enrol(world, machine_id) {
             ended.push((machine_id, MachineEnd::Withdrawn));
         } else if let Some(reason) = end_of(world, machine, is_gone) {
@@ -118,6 +120,7 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
 
     let Inventory { ended, kept, coming_count } = take_inventory(world, id, listed, &poll.failed, need.alone, now);
 
+    // A machine counts against the pool's maximum if either the engine or the hub knows of it.
     let present_count = listed.len() + kept.iter().filter(|machine_id| !is_listed(machine_id)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
     let missing_count_for = |needed: u32| needed.saturating_sub(coming_count).min(room);
@@ -226,6 +229,7 @@ pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
     let token = world.agents[e.agent].enrolment;
     let lifetime = world.scheduler.fleet()[e.agent].lifetime;
     if world.agents.pools_mut().record_session(token, e, lifetime, now) {
+        // The scheduler has to know too, because a pool gives the machine back once it has no work.
         world.scheduler.fleet_mut().set_pooled(e.agent);
     }
 }
@@ -234,7 +238,7 @@ pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
 pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
     let now = world.now();
     // Record the pool's last poll as the cause of this decision, for explanations.
-    world.batch.because(world.agents.pools()[pool].polled);
+    world.batch.record_cause(world.agents.pools()[pool].polled);
     match event {
         Event::PoolDeferred(e) => {
             let since = if e.is_deferring { Some(now.elapsed) } else { None };

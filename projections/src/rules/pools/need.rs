@@ -184,6 +184,7 @@ impl Count<'_> {
             if samples.is_empty() || entries.peek().is_none() {
                 continue;
             }
+            // `add_entry` deducts what other pools can run, so it needs their machine types that suit this class.
             for competitor in &mut self.competitors {
                 competitor.samples = world.samples_for(competitor.pool, requirement_class);
                 competitor.samples.retain(|sample| competitor.pool.samples.is_likely(sample));
@@ -194,6 +195,8 @@ impl Count<'_> {
                     return;
                 }
             }
+            // Only classes with suitable work count towards the limit, so unsuitable ones cannot hide the later
+            // classes.
             classes_left -= 1;
             if classes_left == 0 {
                 return;
@@ -281,11 +284,14 @@ fn alike_shards(
     entry: QueueEntry,
     free_capacity: &FreeCapacity,
 ) -> impl Iterator<Item = (ShardIndex, u64)> {
+    // Only an `Untouched` entry has runs of shards. The 0 starts the search at the job's first shard.
     let first_run =
         if entry == QueueEntry::Untouched { work.untouched().first_fitting(0, free_capacity) } else { None };
     let runs = core::iter::successors(first_run, move |run| {
         work.untouched().first_fitting(run.last.checked_add(1)?, free_capacity)
     });
+    // Only the leading shards of a run that have equal needs are counted, which can only understate the need. Each
+    // retry, below, is a group of one.
     let untouched = runs.map(move |run| {
         let stage = job.stage_of(run.first).expect("queued shards are planned");
         (run.first, run.count().min(stage.needs.alike_count(stage.local(run.first))))
@@ -327,6 +333,7 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
     let job = &world.jobs[id];
     let grants = || world.scheduler.leases().of_job(id);
     let lease_ms = execution::typical_lease_ms(world, id);
+    // Each lease is long enough to justify a slot of its own. A job whose run time is unknown is treated likewise.
     if lease_ms >= worthwhile_ms {
         return u64::MAX;
     }

@@ -176,6 +176,7 @@ pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adap
     // The stage leaves the state once its tasks have finished, so a record of the addition goes to disk.
     world.batch.retired_changes.push(RetiredChange::AddAddition(Arc::new(record)));
     world.jobs.add_tasks(e.job, stage, summary);
+    // The job holds the blobs of the new tasks, so that they cannot be deleted before those tasks run.
     blobs::reference_inputs(world, e.job, &e.inputs);
     world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[tasks], world.batch.index);
 }

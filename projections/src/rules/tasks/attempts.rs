@@ -108,11 +108,13 @@ pub fn abandon_crashing(d: &mut Decider<'_>) {
 
 /// Records the final outcome of tasks that get no further attempt.
 pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
+    // The job counts these tasks in two steps. They stop counting as started here, and count as failed when each gets
+    // its row, the record of its final outcome, below.
     advance(world, e.job, Progress::Settled { were_started: true }, e.shards.count());
     for shard in e.shards.iter() {
         let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
         // Record the event that requeued the task as a cause of this one, for explanations.
-        world.batch.because(wait.expect("an abandoned task has been requeued").origin);
+        world.batch.record_cause(wait.expect("an abandoned task has been requeued").origin);
         let attempt = world.scheduler.history(e.job, shard).last_attempt;
         rows::abandon(world, e.agent, LeaseId { job: e.job, shard, attempt }, e.cause.clone());
     }

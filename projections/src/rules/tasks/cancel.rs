@@ -60,6 +60,7 @@ pub fn jobs_with_requests(world: &World) -> Vec<JobId> {
 /// Carries out the pending cancellations of a job's tasks that are not running.
 pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
     let Some(work) = d.world.scheduler.work(job) else { return };
+    // A task that waits out a backoff or waits for a verdict has no lease either, so it can be cancelled at once.
     let is_queued = |task: &ShardIndex| {
         matches!(
             work.state(*task),
@@ -80,7 +81,8 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
 
 /// Returns the leases that are running a task which is to be cancelled.
 pub fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
-    // In a batch that its agent has shortened, the last task is the one that is running.
+    // A lease can cover a batch of tasks, which stop together. An agent can *shorten* its batch by giving up the tasks
+    // that have not begun, so that the only unfinished one is the one that is running.
     let stops_no_other_task = |lease: LeaseId| {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
             || world.scheduler.attempts().observed(lease).is_some_and(|attempt| attempt.is_shortened)
@@ -100,7 +102,7 @@ pub fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
 pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
     for task in tasks.iter() {
         // Record the request as the cause of this event, for explanations.
-        world.batch.because(request_for(world, *job, task));
+        world.batch.record_cause(request_for(world, *job, task));
         let work = world.scheduler.work(*job).expect("only tasks of unfinished jobs are cancelled");
         // Count the task as finished, unless an accepted result has done so. A requeued task counts as started.
         if !work.is_accepted(task) {

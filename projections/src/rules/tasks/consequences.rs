@@ -11,8 +11,8 @@
 //!
 //! An agent is *contradicted* if a task that it failed has succeeded elsewhere, or if one that it left without a result
 //! has got a result elsewhere. It is outvoted if it succeeded, but enough independent agents agree on another result. A
-//! *row* is a task's final outcome, and to *recall* a row is to drop it and run the task again. `world.batch.because`
-//! records a cause of the current event, for explanations.
+//! *row* is a task's final outcome, and to *recall* a row is to drop it and run the task again. `record_cause` names a
+//! cause of the current event, for explanations.
 
 use super::verifiers::cpu_class;
 use super::{recall, verdicts, verifiers};
@@ -50,6 +50,7 @@ pub fn count_contradictions(world: &mut World, lease: LeaseId, agreeing: &[Agent
 
 /// Returns the connected agents, other than `agent`, that get a job's tasks.
 fn peers(world: &World, job: JobId, agent: AgentId) -> impl Iterator<Item = AgentId> {
+    // The job's next task stands for all of its tasks. If none is waiting, the demand of the whole job is used.
     let next_task = world.scheduler.work(job).and_then(|work| work.next_shard());
     let demand = match (world.scheduler.work(job), next_task) {
         (Some(work), Some(task)) => work.demand(&world.jobs[job], task),
@@ -69,6 +70,7 @@ fn is_dispensable(world: &World, id: JobId, agent: AgentId) -> bool {
 fn is_due_for_exclusion(world: &World, job: JobId, agent: AgentId) -> bool {
     let records = world.scheduler.track_records();
     let Some(record) = records.get(job, agent) else { return false };
+    // A job keeps its excluded agents in its demand, which is what its tasks require of an agent.
     let excluded = &world.jobs[job].stages[0].demand.excluded;
     let has_peers = |count: usize| peers(world, job, agent).nth(count - 1).is_some();
     records.stands_out(job, agent, CHANCE_MARGIN)
@@ -108,6 +110,7 @@ pub fn readmit_due(d: &mut Decider<'_>) {
         d.working_on(job);
         let record = d.world.scheduler.track_records().get(job, agent);
         let Some(until) = record.and_then(|record| record.excluded_until) else { continue };
+        // An exclusion ends early if the job can no longer run or verify its tasks without this agent.
         let is_needed = d.world.agents[agent].accepts_work() && !is_dispensable(&d.world, job, agent);
         if until <= d.world.elapsed() || is_needed {
             d.emit(AgentReadmitted { job, agent });
@@ -119,25 +122,30 @@ pub fn readmit_due(d: &mut Decider<'_>) {
 
 /// Keeps a job's tasks away from an agent for a while.
 pub fn excluded(world: &mut World, e: &AgentExcluded) {
-    world.batch.because(world.jobs[e.job].updated);
+    world.batch.record_cause(world.jobs[e.job].updated);
     let host = world.agents[e.agent].capabilities.host.clone();
-    world.jobs.name_excluded(e.job, ExcludedAgent { agent: e.agent, host, task: e.task, attempt: e.attempt });
-    // The event has a date, whereas the record uses elapsed time, which never goes backwards.
+    // The job and the agent each keep a short list of exclusions, which is only shown to users.
+    world.jobs.list_excluded(e.job, ExcludedAgent { agent: e.agent, host, task: e.task, attempt: e.attempt });
+    let date = world.at;
+    world.scheduler.track_records_mut().list_excluding_job(e.agent, e.job, date);
+
+    // The event has a date, whereas the track record uses elapsed time, which never goes backwards.
     let until = world.clocks().elapsed_at(e.until);
-    let records = world.scheduler.track_records_mut();
-    records.add_excluded_by(e.agent, e.job, world.at);
-    records.update(e.job, e.agent, |record| {
+    world.scheduler.track_records_mut().update(e.job, e.agent, |record| {
         record.exclusion_count += 1;
         record.excluded_until = Some(until);
     });
+
+    // This is what keeps the scheduler from choosing the agent.
     world.jobs.set_excluded(e.job, e.agent, true);
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 
 /// Lets an agent have a job's tasks again. It keeps its record.
 pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
-    world.batch.because(world.jobs[e.job].updated);
+    world.batch.record_cause(world.jobs[e.job].updated);
     world.scheduler.track_records_mut().update(e.job, e.agent, |record| record.excluded_until = None);
+    // The exclusion is part of the job's demand, by which the queue is indexed, so the queue has to be refreshed.
     world.jobs.set_excluded(e.job, e.agent, false);
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
@@ -157,7 +165,8 @@ fn record_undecided(world: &mut World, job: JobId, votes: &[ReportedOutcome]) {
 
 /// Records what the comparison of a verified task has found, and deals with the agents that it has outvoted.
 ///
-/// `is_disputed` says that the task's votes, which are its agents' results, were not all the same.
+/// `is_disputed` says that the task's votes, which are its agents' results, were not all the same. An outvoted
+/// agent gets no more of the job's tasks, loses those that it is running, and has its earlier rows computed again.
 pub(super) fn of_comparison(world: &mut World, e: &TaskSettled, is_disputed: bool) {
     let votes: Vec<ReportedOutcome> =
         verifiers::vote_groups(world, e.job, e.task).into_iter().flatten().cloned().collect();

@@ -76,6 +76,8 @@ impl<'w> Escrow<'w> {
 
     /// Returns the balance that the escrow needs for the running tasks plus `count` more.
     fn needed_for(&self, count: u64) -> u128 {
+        // The escrow has to cover the metered time of the attempts on which agents have reported, and a deposit for
+        // each of the others.
         let unobserved_count = self.job.in_flight_count.saturating_sub(self.meter.count.unsigned_abs());
         self.price.of_cpu_ms(self.meter.cpu_ms(self.meter.read_at))
             + self.per_task * u128::from(unobserved_count + count)
@@ -195,6 +197,7 @@ impl<'w> Escrow<'w> {
 pub fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
     let escrow = Escrow::of(world, id).ok_or_else(|| Failure::NoPrice(job.submitted.kind.clone()))?;
+    // Only the first reservation takes accumulator memory. Later ones are top-ups for the same stage.
     if job.funding.is_none() {
         check_accumulator_quota(world, job)?;
     }
@@ -210,10 +213,12 @@ pub fn would_exceed(world: &World, id: JobId, max: Credits) -> bool {
 pub fn funded(world: &mut World, e: &CreditReserved) {
     let job = &world.jobs[e.job];
     if job.funding.is_some() {
-        world.batch.because(job.updated);
+        // A top-up is caused by the job's latest event, and the first funding by the event that planned the stage.
+        world.batch.record_cause(job.updated);
         world.jobs.adjust_funding(e.job, e.amount.0.cast_signed());
     } else {
-        world.batch.because(job.current_stage().1.planned);
+        let (_, stage) = job.current_stage();
+        world.batch.record_cause(stage.planned);
         world.jobs.fund_stage(e.job, e.amount, world.batch.index);
     }
 }

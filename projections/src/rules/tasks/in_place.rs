@@ -96,13 +96,17 @@ pub fn objection(
     let job = &world.jobs[id];
     let user = job.in_place()?.user;
     let record = &world.scheduler.fleet()[agent];
+    // The task runs at most once, so a pool's machine has to stay long enough for it. The cap keeps a task with a long
+    // time limit from being refused by every machine. Other agents need not stay for any time.
     let lifetime_ms = if record.is_pooled { record.lifetime.unwrap_or_default().0 } else { 0 };
+    // Every planned task has a time limit.
     let stay_min = job.time_limit(task)?.min(DurationMs(lifetime_ms / 100 * LIFETIME_PERCENT));
     if !record.stays_for(stay_min, world.elapsed()) {
         return Some(Objection::LeavesTooSoon);
     }
 
-    // A machine is paused for a user after several of that user's tasks in a row have failed on it.
+    // A machine is paused for a user after several of that user's tasks in a row have failed on it. A job that was
+    // submitted well after the last failure is exempt, because the user may have fixed the cause.
     let pause_of = |agent| world.scheduler.track_records().streaks.pause(&(user, machine_of(world, agent)));
     let pause = pause_of(agent).filter(|pause| pause.applies(job.created_elapsed, world.elapsed()))?;
     // If every machine is failing, the program is to blame.

@@ -63,8 +63,11 @@ pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, repor
         let counts_against_agent = reason.ending().blame == Blame::Agent || reason == Crashed;
         // The agent's report is kept while the task has no result, so that another agent's result can contradict it.
         if counts_against_agent && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
+            // The time is zero because an attempt without a result reports no run time.
             outcomes::add_failed_attempt(world, record.clone(), OutcomeKind::NoResult, DurationMs(0));
         }
+        // The lease may have been revoked because its agent reached the end of its lifetime. A task that is too long
+        // for such an agent must not go to another like it.
         if reason == Revoked {
             note_if_outlasting(world, agent, lease);
         }
@@ -187,7 +190,9 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
         Some(TaskVerdict::Refused) => Some(AttemptCheckpoint::Undelivered),
         _ => None,
     };
+    // The attempt can upload nothing more, so the records that enforce its upload limit are no longer needed.
     world.tenants.blobs_mut().forget_uploads(e.job, (assigned, e.shard));
+    // This replaces the record that was written when the attempt was interrupted, which had no logs.
     keep(
         world,
         EndedAttempt {

@@ -17,6 +17,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn TaskAdapt
         let detail = format!("a job with {unmet_requirement} cannot be verified; leave out one or the other");
         return Err(Rejection::out_of_range("/verify", detail));
     }
+    // A job that may wait can be submitted before its second machine has connected.
     if e.allow_wait {
         return Ok(());
     }

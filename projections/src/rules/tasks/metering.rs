@@ -52,6 +52,8 @@ fn charge_excess_to_fair_share(world: &mut World, end: LeaseEnd<'_>, cpu_ms: u64
     let charged_at_assignment = u128::from(shards.count()) * u128::from(world.ledger.typical_charge(job));
     let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
     if job.ended.is_none() && excess > 0 {
+        // A task is charged for the share of its agent that it takes up. That can be more than its own CPUs, as when
+        // its memory leaves no room for other tasks.
         let weight = u128::from(world.scheduler.fleet()[agent].cpus_blocked_by(&demand));
         world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
     }
@@ -103,6 +105,8 @@ fn bill(
         });
     }
 
+    // The bill above is what the job pays. The same time also goes into the project's CPU usage here, and into the
+    // job's fair share of the cluster below.
     let cpu_ns = (u128::from(cpu_ms) + build_ms) * 1_000_000;
     world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
 
@@ -148,6 +152,8 @@ pub fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec<TaskOu
 /// Bills attempts that are about to end without a result. Call this while their leases are live.
 pub fn bill_interrupted(world: &mut World, end: LeaseEnd<'_>, interruption: Interruption) {
     let has_started = end.leases().any(|lease| world.scheduler.attempts().phase(lease) >= Phase::Running);
+    // The client pays for the run time only if it is responsible for the ending. After a failure or an expiry, it still
+    // pays for any build.
     match interruption {
         Interruption::Revoked(reason) if reason.ending().payer == Payer::Client => bill_stopped(world, end),
         Interruption::Revoked(_) => {}
@@ -228,7 +234,7 @@ pub fn refresh(world: &mut World, id: JobId) -> CreditWait {
     if world.scheduler.attempts().meter(id).count > 0 {
         let now = world.cluster.deadline(world.at);
         let due = Escrow::of(world, id).and_then(|escrow| escrow.runs_out_at(now));
-        world.scheduler.attempts_mut().read_meter(id, now, due);
+        world.scheduler.attempts_mut().mark_meter_read(id, now, due);
     }
     let (Some(escrow), Some(work)) = (Escrow::of(world, id), world.scheduler.work(id)) else {
         return CreditWait::Unaffected;

@@ -91,6 +91,8 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
         record.count_ending(&ended, has_succeeded);
     });
 
+    // In a verified job, a failure is always checked, and a later result is a vote on a check that is under way. In an
+    // unverified job, only a failure can be checked, and not if the task runs in place.
     let need = match world.jobs[id].task_verification() {
         Some(_) if has_succeeded && is_first_result => need_of_verified_success(world, agent, ended.lease),
         Some(_) => Need::Verifier,
@@ -103,6 +105,7 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
 
     // Votes are compared by the digest of their outputs. An unverified job has none, so all of its failures agree.
     let product = world.jobs[id].product(task, &outcome.result, adapters).map_or(Digest::default(), |it| it.digest);
+    // The task gets no row yet, so the attempt's record goes to disk by itself, and its vote into the task's history.
     let ended = interruptions::keep(world, ended);
     change(world, id, task, |reports| {
         reports.add(ended, OutcomeKind::Vote { has_succeeded, product }, outcome.duration)
@@ -116,6 +119,7 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
             let rerun = Rerun { agent, attempt, reason, accepted: world.batch.index };
             return world.scheduler.update(id, job, |work| work.rerun(job, task, rerun));
         }
+        // Only a decision can settle the task, so it is noted for `verdicts::settle`.
         world.scheduler.note_decided(id, task);
     }
     world.scheduler.update(id, job, |work| work.await_verdict(job, task, agent));
@@ -135,6 +139,7 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
         LastCheck::Pending | LastCheck::Agreed => false,
     });
     let job = &world.jobs[id];
+    // The task's number is mixed into the seed, so that the results of one event get separate draws.
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
     // A success is also checked if the program has run before on this task, as when it failed and was retried.
     let is_due = is_unproven

@@ -86,6 +86,8 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
         ran: status.ran.min(leased_for),
         transferred_bytes: status.transferred_bytes,
         at,
+        // An attempt that pays for its agent's build stops doing so when it leaves that phase. `built` keeps the time
+        // that it has to pay for.
         build_memory_bytes: if phase == Phase::Building {
             earlier.and_then(|seen| seen.build_memory_bytes)
         } else {
@@ -108,6 +110,8 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
     } else if seen.phase >= Phase::Running {
         world.scheduler.record_start(&world.jobs[id], status.lease, agent);
     }
+    // The agent keeps only the first `count` tasks of the batch, and the others return to the queue. The job's tasks
+    // are longer than expected, so the hub also stops sending them ahead.
     if let Some(count) = status.batch_size {
         let job = &world.jobs[id];
         world.scheduler.update(id, job, |work| work.shorten_batch(job, shard, count.max(1), now.index));

@@ -22,6 +22,7 @@ pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
     if world.scheduler.track_records().get(id, agent).is_none() {
         return;
     }
+    // All of the agent's rows are about to be dropped, so it no longer counts as a contributor to the job.
     let rows = world.scheduler.track_records_mut().update(id, agent, |record| {
         record.has_contributed = false;
         core::mem::take(&mut record.rows)

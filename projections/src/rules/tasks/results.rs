@@ -13,7 +13,7 @@ use forge_event::{Class, LeaseId, ResultAccepted};
 /// Returns whether a result has the values of more tasks than its lease covers.
 ///
 /// If results are compared, failures count too. The hub has hashed the result as a whole, so it could not check the
-/// digest of a queue entry that is left after cutting off another.
+/// digest of a part that is left after cutting off another.
 pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
     let LeaseId { job, shard, .. } = result.lease;
     let (Some(work), Some(inline)) = (world.scheduler.work(job), &result.inline) else { return false };
@@ -27,6 +27,8 @@ pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adap
 
 /// Bills for accepted results, ends their leases, and gives each task its row or has it run again.
 pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
+    // The order of these steps matters. The results can be read only while they are undecided, billed only while their
+    // leases are live, and recorded only after those leases have ended.
     let finished = rows::Finished::read(world, e, adapters).expect("only results of live leases are accepted");
     let end = mark_accepted(world, e, Outcome::AcceptedTasks);
     metering::bill_results(world, end, &finished.outcomes);

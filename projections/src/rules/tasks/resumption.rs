@@ -42,6 +42,7 @@ impl World {
                 && agent.is_some_and(|agent| attempt.saving.is_none_or(|epoch| epoch == agent.epoch))
                 && now.0.abs_diff(attempt.record.ended_at.0) < timeout.0
         };
+        // An attempt that still has its lease has yet to be stopped, and may save a checkpoint then.
         let has_leases = self.scheduler.leases().of_job(earlier).next().is_some();
         if has_leases || self.scheduler.attempts().interrupted_of(earlier).any(is_awaited) {
             Some(earlier)

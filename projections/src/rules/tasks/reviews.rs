@@ -41,6 +41,7 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
             || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.exclusion_count > 0)
     };
     for report in reports.iter().filter(|report| report.ran.0 > plausible_ms_max && is_corroborated(report.agent())) {
+        // `held` returns a new map, so removing an entry from it changes no state.
         let amount = world.ledger.holdback().held(report.agent()).remove(&project).unwrap_or_default();
         let review = Review { amount, task, ran: report.ran, verifier_ran };
         world.ledger.holdback_mut().open_review(report.agent(), project, review);

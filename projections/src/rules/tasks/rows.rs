@@ -98,7 +98,8 @@ impl Finished {
                 work.shorten_batch(job, lease.shard, count, world.batch.index);
                 work.end_batch(job, lease.shard);
             });
-            // Accepting the result has already counted the first task of the batch.
+            // A batch runs under the lease of its first task, so only that task has been counted, as started and then
+            // as accepted. The others count as accepted from now on, even if `record_part` has them run again.
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
             // A part is a run of tasks with one outcome. `lease.shard` advances to the first task of each.
             for part in parts {
@@ -125,6 +126,7 @@ impl Finished {
         let has_succeeded = part.verdict == TaskVerdict::Succeeded;
         // The attempt's record gets this reason in case the task runs again for a check.
         let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::TaskFailed };
+        // The previous checkpoint is read now, because the task's history is gone once `add_result` has given it a row.
         let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
         let ended = ended_attempt(world, agent, lease, start, part, reason);
         outcomes::add_result(world, ended, part, adapters);
@@ -198,6 +200,7 @@ impl Finished {
         }
         // Raise the memory only if a live pool or a connected agent can provide it. An offline agent may never return,
         // and the task would then wait for ever instead of failing with a reason.
+        // A pool counts only if its memory is known, from its settings or from one of its real machines.
         let has_pool = world.pools_for(&demand).any(|pool| {
             let is_observed = world.samples_for(pool, &demand).iter().any(|sample| !sample.is_assumed);
             pool.is_live() && (pool.spec.memory_bytes.is_some() || is_observed)
@@ -225,6 +228,7 @@ impl Finished {
             return;
         }
         amend_history(world, job, task, |history| history.raised = Some(raised));
+        // The task had too little memory, so a success with more must not count against the agents on which it ran out.
         outcomes::change(world, job, task, ReportedOutcomes::excuse_lack_of_memory);
     }
 
@@ -247,10 +251,14 @@ impl Finished {
         // better elsewhere, and `Excused` cannot.
         let kind = match reason {
             RequeueReason::TaskFailed | RequeueReason::OutOfMemory => OutcomeKind::Retried,
+            // An agent that is shutting down has a good reason to stop its tasks.
             RequeueReason::Preempted if !is_shutting_down => OutcomeKind::NoResult,
+            // A batch of calls has failed as a whole, so each call will run alone. The agent is excused if the cause
+            // was that the hub refused to store the outputs.
             RequeueReason::Unbatched if outcome.verdict != TaskVerdict::Refused => OutcomeKind::NoResult,
             _ => OutcomeKind::Excused,
         };
+        // The outcome has one duration for all of its tasks, so each task is given an equal share.
         let ran = DurationMs(outcome.duration.0 / u64::from(outcome.count));
         for shard in first_lease.shard..first_lease.shard + outcome.count {
             let lease = LeaseId { shard, ..first_lease };
@@ -305,11 +313,14 @@ pub(super) fn finish_with_result(
 ) {
     let LeaseId { job: id, shard: task, .. } = ended.lease;
     let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
+    // The task's usage includes that of the earlier attempts whose checkpoints it has resumed from.
     let usage = world.scheduler.history(id, task).saved_usage.followed_by(outcome.usage());
     // A task that resumed from an earlier job's checkpoint ran only in part here, so it would distort the statistics.
     if world.jobs[id].reused.checkpoint(task).is_none() {
         world.jobs.usage_mut(id).add(usage, outcome.count, has_succeeded);
     }
+    // Now that a result stands, other agents' reports on the task can be judged: whether they failed it wrongly, and
+    // whether they charged far too much time for it.
     consequences::count_contradictions(world, ended.lease, agreeing, has_succeeded);
     if has_succeeded || check == Check::Passed {
         reviews::compare_times(world, ended.lease, agreeing, usage.duration);
@@ -333,6 +344,7 @@ pub(super) fn finish_with_result(
         });
     }
     if let Some(product) = product {
+        // Agreement confirms nothing if the agents have produced no output that is compared.
         let check = if check == Check::Passed && product.is_empty { Check::Empty } else { check };
         world.jobs.add_computed(id, row.batch, has_succeeded, check);
         row.outcome = RowOutcome::Result(product.result);
@@ -385,6 +397,7 @@ pub(super) fn failed_row(world: &World, agent: AgentId, lease: LeaseId, outcome:
         job,
         task,
         batch: Run { first: task, last: task },
+        // `finish` assigns the real sequence number.
         sequence: 0,
         recorded: world.batch.index,
         at: world.at,
@@ -409,6 +422,9 @@ pub(super) fn abandon(world: &mut World, agent: AgentId, lease: LeaseId, cause: 
 }
 
 /// Records a row, which ends its tasks.
+///
+/// The scheduler marks the tasks as done, the job counts their outcome, and the row goes to disk. The job may then be
+/// due to end, because these were its last tasks or one failure too many.
 pub(super) fn finish(world: &mut World, mut row: TaskRow) {
     let id = row.job;
     super::in_place::count_row(world, &row);
@@ -453,13 +469,14 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
 /// Withdraws the results of tasks whose program runs again, and returns their agent. The results stay paid.
 pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
     let state = world.scheduler.work(e.job).map(|work| work.state(e.shards.0[0].first));
+    // The tasks of one event have the same agent and cause, so the state of the first stands for all of them.
     let (agent, accepted) = match state {
         Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) => (agent, accepted),
         Some(&ShardState::Pending(agent)) => (agent, world.jobs[e.job].updated),
         _ => panic!("only a task whose result calls for it runs again"),
     };
     // Record the event that called for the rerun as the cause of this one, for explanations.
-    world.batch.because(accepted);
+    world.batch.record_cause(accepted);
     advance(world, e.job, Progress::Voided, e.shards.count());
     agent
 }

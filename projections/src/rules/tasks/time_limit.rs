@@ -31,6 +31,8 @@ pub fn check(job: &Job, tasks: &Tasks, limit: DurationMs) -> Admitted {
 /// Gives a job's live attempts the time that `limit` adds. Call it while the job still has its old limit.
 pub fn extend_leases(world: &mut World, id: JobId, limit: DurationMs) {
     let job = &world.jobs[id];
+    // The leases of one grant share a timeout. It grows by the largest increase that any of their tasks gets, which is
+    // that of the task with the lowest old limit.
     let extensions = world.scheduler.leases().of_job(id).filter_map(|(agent, grant)| {
         let old = grant.shards.iter().filter_map(|task| job.time_limit(task)).min()?;
         Some((agent, grant.assigned, DurationMs(limit.0.saturating_sub(old.0))))

@@ -47,6 +47,7 @@ fn record_on_disk(world: &mut World, job: JobId, e: &BlobRecorded) {
         job,
         recorded: world.now().index,
         is_private: false,
+        // This is set for a pack too, which consists of what agents have delivered.
         is_from_agent: true,
         task: lease.map(|lease| lease.shard),
         agent: if world.jobs[job].task_verification().is_some() { agent } else { None },

@@ -97,6 +97,7 @@ pub(super) fn decide_verdict(world: &World, id: JobId, task: ShardIndex) -> Opti
 /// then at fault.
 fn would_lose_most_agents(world: &World, (id, task): (JobId, ShardIndex), outvoted: &[AgentId]) -> bool {
     let job = &world.jobs[id];
+    // The agents could all be in league if they are too few independent voters to have a quorum among themselves.
     let earlier = job.task_verification().into_iter().flat_map(|verification| &verification.outvoted);
     let lost = Vec::from_iter(earlier.chain(outvoted).copied());
     let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
@@ -168,6 +169,7 @@ fn is_pending(world: &World, job: JobId, task: ShardIndex) -> bool {
 /// An agent is *believed* if the job is unverified and the agent is not contradicted much more often than its peers.
 /// Its pending failures then stand without a rerun, but only up to the first task that still awaits another agent.
 fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
+    // With a margin of 0, no allowance is made for chance. Excluding an agent takes more evidence than this.
     let is_believed =
         d.world.jobs[job].task_verification().is_none() && !d.world.scheduler.track_records().stands_out(job, agent, 0);
     let unsettled = d.world.scheduler.track_records().unsettled(job, agent).to_vec();
@@ -217,9 +219,12 @@ fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
 fn stop_if_hopeless(d: &mut Decider<'_>, id: JobId, task: ShardIndex) {
     let job = &d.world.jobs[id];
     let counts = job.task_verification().map(|verification| verification.counts).unwrap_or_default();
+    // `empty` counts tasks whose agents agreed but had no output to compare. Any agreement makes it worth going on.
     if counts.confirmed + counts.empty > 0 || job.is_complete() {
         return;
     }
+    // Without a dispute, this task failed for lack of a verifier, which ends the job at once. A few disputes are
+    // tolerated before the program is taken to be erratic.
     match counts.disputed {
         0 => fail(d, id, Failure::Unconfirmed),
         FIRST_DISPUTES_MAX.. => fail(d, id, Failure::NotReproducible(task)),
@@ -232,7 +237,7 @@ pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     let reports = world.scheduler.history(e.job, e.task).reports.clone();
     // Record each report as a cause of this event, for explanations.
     for report in reports.iter() {
-        world.batch.because(report.ended.recorded);
+        world.batch.record_cause(report.ended.recorded);
     }
     // A queued task has no accepted result, so the job has yet to count it as finished. A pending one is counted.
     if !is_pending(world, e.job, e.task) {

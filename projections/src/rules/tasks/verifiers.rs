@@ -35,6 +35,8 @@ enum Voter {
 impl Voter {
     fn of(world: &World, job: &Job, id: AgentId) -> Voter {
         let agent = &world.agents[id];
+        // An anchor votes for itself instead of for its provider, unless the client has asked for a quorum of
+        // providers.
         let is_neutral = agent.anchor && !matches!(job.submitted.verify, Some(Verify::Quorum { .. }));
         if job.independence() == Independence::Provider && !is_neutral {
             Voter::Provider(agent.provider)
@@ -184,6 +186,7 @@ fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), deman
         }
     }
     let reports = &world.scheduler.history(id, task).reports;
+    // An agent that has been asked repeatedly without delivering must not keep the task confined to its class.
     let is_able = |agent| reports.of(agent).is_none_or(|report| report.attempt_count < REQUESTS_MAX);
     classes.retain(|class| {
         available(world, id, task).any(|(agent, _)| cpu_class(world, agent) == *class && is_able(agent))
@@ -209,6 +212,7 @@ impl Health {
         let records = world.scheduler.track_records();
         let grants = world.scheduler.leases().of(agent);
         match records.get(job, agent) {
+            // With a margin of 0, no allowance is made for chance. Excluding an agent takes more evidence than this.
             Some(_) if records.stands_out(job, agent, 0) => Health::Contradicted,
             Some(record) if record.success_count > 0 && record.failures_in_row < 2 => Health::Working,
             None if grants.is_empty() || grants.iter().any(|grant| grant.job == job) => Health::Untested,
@@ -280,6 +284,8 @@ pub fn objections(
             && (is_verified || candidates(world, id, task).any(|other| other != agent))
     };
     move |agent| {
+        // Ranks matter only after a task's first attempt. The limit on unsettled reports applies only to tasks without
+        // reports, so an agent at the limit can still check the tasks of others.
         if !can_verify(agent) {
             Some(Objection::NotIndependent)
         } else if !has_class(agent) {

@@ -105,6 +105,7 @@ impl Trust {
         };
         // The evidence is the event and the shard that show a wrong result, if the reason rests on one.
         let evidence = match reason {
+            // The agent has only connected while its provider was suspended, so no proof in this batch concerns it.
             TrustReason::Suspended if pending_work.arrivals.contains_key(&agent) => None,
             TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => pending_work.proof,
             TrustReason::Outvoted | TrustReason::Refuted => last_dispute()

@@ -70,12 +70,12 @@ impl Discarded {
 
 /// Counts the undeclared files that an agent of release 0.2 uploads for a failed task.
 #[derive(Debug, Default)]
-pub(super) struct Allowance {
+pub(super) struct UndeclaredFiles {
     count: usize,
     bytes: u64,
 }
 
-impl Allowance {
+impl UndeclaredFiles {
     /// Returns whether an undeclared file may be kept, and if so, counts it against the limits. A hidden file is never
     /// kept, because it could be a credential.
     pub fn take(&mut self, entry: &TreeEntry) -> bool {

@@ -212,10 +212,10 @@ fn forfeited_earnings_pay_the_agents_that_redo_the_work() {
 fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
     let mut f = Fixture::new();
     let dishonest_agent = f.agent();
-    let witness = f.agent();
-    let checked = f.start_checked_job(dishonest_agent, RIGHT, &[witness]);
-    f.finish(checked, &[witness]);
-    f.leave(witness);
+    let verifier = f.agent();
+    let checked = f.start_checked_job(dishonest_agent, RIGHT, &[verifier]);
+    f.finish(checked, &[verifier]);
+    f.leave(verifier);
     let unchecked = f.submit(3);
     f.finish(unchecked, &[dishonest_agent]);
     let stay_in_state = RetentionChanged { retire_after: Some(RetentionChanged::RETIRE_AFTER_MAX), period: None };

@@ -18,7 +18,7 @@ pub const SPOT_CHECKS: Verify = Verify::Redundant { percent: 50 };
 const ONE_CPU: Resources = Resources::one_cpu(0);
 const DISCONNECT: DurationMs = DurationMs(60_000);
 /// A lease's timeout, as a multiple of the shard's estimate.
-const ALLOWANCE_FACTOR: u64 = 16;
+const TIMEOUT_FACTOR: u64 = 16;
 /// Seconds added to each bound, to allow for queues of prefetched shards, signatures and the like.
 const SLACK_S: u64 = 5;
 
@@ -192,14 +192,14 @@ pub fn run_staller(seed: u64, verify: Verify, stall: Stall, shard_s: u64) -> Wai
     // job up. A further 3 are allowed for finding room on an honest agent and running the shard there.
     let stalled = match stall {
         Stall::OneCpu => 4,
-        Stall::WholeMachine => ALLOWANCE_FACTOR,
-        Stall::Evasive => 2 * ALLOWANCE_FACTOR,
+        Stall::WholeMachine => TIMEOUT_FACTOR,
+        Stall::Evasive => 2 * TIMEOUT_FACTOR,
     };
     // The stalling agent may also be given the spot check, which then has to be run elsewhere.
     let checked = if verify == Verify::None { 0 } else { 8 + 3 + 3 };
     let bound_s = (stalled + 3 + checked) * shard_s;
     let took_s = Stream::new(&mut fleet, HONEST_COUNT, shard_s).run(&mut fleet, 2 * bound_s, |fleet| {
-        let is_late = |held| seconds(held) + SLACK_S >= ALLOWANCE_FACTOR * shard_s;
+        let is_late = |held| seconds(held) + SLACK_S >= TIMEOUT_FACTOR * shard_s;
         if stall == Stall::Evasive && fleet.held_for(staller, job).is_some_and(is_late) {
             fleet.leave_and_return(staller);
         }

@@ -97,26 +97,26 @@ pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
     let ExistsRequest { digests, claim } = blob::exists(&body)?;
     // With `claim`, the blobs that exist are protected from deletion, so that the client can skip uploading them. A
     // blob that appears after that step has no such protection, so it is reported as missing.
-    let claimed = if claim == Some(true) { Some(claim_existing(&request, &body, &digests).await?) } else { None };
+    let pinned = if claim == Some(true) { Some(pin_existing(&request, &body, &digests).await?) } else { None };
     request
         .respond(|world| {
             let lacks = |digest: &&Digest| {
-                let is_unclaimed = claimed.as_ref().is_some_and(|claimed| !claimed.contains(digest));
-                is_unclaimed || world.tenants.blobs().visible(project, digest).is_none() || is_lost(&request, digest)
+                let is_unpinned = pinned.as_ref().is_some_and(|pinned| !pinned.contains(digest));
+                is_unpinned || world.tenants.blobs().visible(project, digest).is_none() || is_lost(&request, digest)
             };
             Ok(MissingBlobs { missing: digests.iter().filter(lacks).map(Digest::to_string).collect() })
         })
         .await
 }
 
-/// Claims each of the blobs that the project already has, which delays their deletion, and returns the claimed ones.
-async fn claim_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) -> Result<BTreeSet<Digest>, ApiError> {
+/// Pins each of the blobs that the project already has, which delays their deletion, and returns the pinned ones.
+async fn pin_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) -> Result<BTreeSet<Digest>, ApiError> {
     let project = request.project()?;
     request.wait_for_consistency().await?;
     let mut existing = BTreeSet::from_iter(digests.iter().copied().filter(|digest| !is_lost(request, digest)));
     request.hub().read(|world| existing.retain(|digest| world.tenants.blobs().visible(project, digest).is_some()));
     if !existing.is_empty() {
-        // A repeated claim only keeps a blob for longer, which is not worth an idempotency key.
+        // A repeated pin only keeps a blob for longer, which is not worth an idempotency key.
         let origin = RequestOrigin { idempotency: None, ..request.origin(body)? };
         request.commit_as(origin, BlobsClaimed { project, digests: existing.iter().copied().collect() }).await?;
     }

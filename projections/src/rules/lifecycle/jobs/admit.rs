@@ -342,6 +342,7 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
     let Some(job) = world.jobs.get(e.job) else {
         // A job that is not in the state may have retired, and then only its name and labels can change.
         ensure(world.jobs.may_be_retired(e.job) && e.changes.iter().all(JobChange::is_descriptive), missing)?;
+        // The job's existing labels are on disk, so only the new ones can be counted here.
         return check_description(&[], &e.changes);
     };
     ensure(job.project() == e.project, missing)?;
@@ -436,6 +437,7 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
         Rejection::internal("the job has too many stages")
     })?;
     let Run { first, last } = e.shards;
+    // Shards are numbered from 0 across all stages, so the job's count of shards is the number of its next one.
     ensure(u64::from(first) == job.shard_count && first <= last && u64::from(last) < JOB_SHARDS_MAX, || {
         Rejection::internal("a stage's shards must follow those of the previous stage")
     })?;

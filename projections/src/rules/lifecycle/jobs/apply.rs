@@ -1,7 +1,6 @@
 //! How the events of a job's life cycle affect the subsystems.
 //!
-//! Calls to `execution` do what differs between built-in kinds and tasks. `world.batch.because(x)` records event `x` as
-//! a cause of the current event, for explanations.
+//! Calls to `execution` do what differs between built-in kinds and tasks.
 //!
 //! An *open* job accepts further tasks, and a *retired* job has finished and left the state. A job's *valid* stages are
 //! those that have not been discarded. A result is *unchecked* unless a spot check has confirmed it, and an *anchor* is
@@ -45,6 +44,8 @@ pub fn changed(world: &mut World, e: &JobChanged) {
         return world.batch.retired_changes.push(RetiredChange::Relabel(relabelling));
     };
     let was_open = job.accepts_tasks();
+    // Running attempts get the difference between the old time limit and the new one, so they are extended before the
+    // job's limit changes.
     for change in &e.changes {
         if let JobChange::TimeLimit(limit) = change {
             execution::time_limit_raised(world, e.job, *limit);
@@ -58,6 +59,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     if was_open {
         world.jobs.conclude(e.job, world.batch.index);
     }
+    // The change may have paused or resumed the job or changed its priority, which the queue has to reflect.
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
 }
 
@@ -119,12 +121,14 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
 /// Hands an admitted job's first stage to the scheduler.
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let now = world.now();
+    // The job is first marked as admitted in its own record. The scheduler then learns of it and of its user, and only
+    // then can queue its shards.
     world.jobs.admit(e.job, now);
     let job = &world.jobs[e.job];
     world.scheduler.add_job(e.job, job, world.tenants.user_of(job.by.key).unwrap_or_default());
     let (_, stage) = job.current_stage();
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
-    world.batch.because(stage.planned);
+    world.batch.record_cause(stage.planned);
     execution::job_admitted(world, e.job);
 }
 
@@ -160,7 +164,7 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
         }
     }
     world.verification.job_succeeded(e.job, job, providers.len() as u32, is_unconfirmed);
-    world.batch.because(job.result.as_ref().map(|result| result.reduced));
+    world.batch.record_cause(job.result.as_ref().map(|result| result.reduced));
     finish(world, e.job, JobState::Succeeded, None);
 }
 
@@ -182,7 +186,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
         _ => attempt_end,
     });
     // Without another cause, name the job's submission, whose event index is the job's ID.
-    world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
+    world.batch.record_cause(cause.unwrap_or(EventIndex(e.job.0)));
     finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));
 }
 
@@ -193,13 +197,14 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let request = world.jobs.cancel_requests().iter().find(|(_, request)| request.job == e.job);
     // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
     let requested = request.map(|(index, _)| *index);
-    world.batch.because(requested.or(removal).or(world.jobs.tasks_failed_at(e.job)));
+    world.batch.record_cause(requested.or(removal).or(world.jobs.tasks_failed_at(e.job)));
     finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 
 /// Frees everything that a job holds except its leases and its escrow, which later decisions release.
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
+    // If the job's owner has been removed, the job is listed for cancellation, which must not happen once it has ended.
     world.tenants.users_mut().remove_orphan(id);
     // A job that has succeeded keeps the summary of its spot checks until it retires.
     if error.is_some() {

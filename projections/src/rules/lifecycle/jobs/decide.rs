@@ -19,6 +19,7 @@ pub fn successes(d: &mut Decider<'_>) {
     let reduced = d.world.jobs.newly_reduced().to_vec();
     for id in reduced {
         d.working_on(id);
+        // A job that an earlier step of this batch has ended is skipped.
         let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
         };

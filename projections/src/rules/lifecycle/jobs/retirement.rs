@@ -1,7 +1,6 @@
 //! Retirement: a finished job leaves the state, so that memory follows live work rather than history.
 //!
 //! Each node keeps the job's record on disk instead, and updates those records from the batch's `retired_changes`.
-//! `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
 
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
@@ -51,6 +50,7 @@ pub fn retired(world: &mut World, id: JobId) {
     // The event that deleted the job, if it has been deleted.
     let deletion = world.jobs.deleted().get(&id).copied();
     let job = world.jobs.retire(id);
+    // The summary of the job's spot checks goes to disk with the job, so it is copied before it leaves the state.
     let checks = world.verification.of_job(id);
     world.verification.remove_job(id);
     world.cluster.forget_job(id);
@@ -61,9 +61,9 @@ pub fn retired(world: &mut World, id: JobId) {
         if job.tasks().is_some() {
             world.batch.retired_changes.push(RetiredChange::RemoveJob(id));
         }
-        return world.batch.because(deleted);
+        return world.batch.record_cause(deleted);
     }
-    world.batch.because(job.ended);
+    world.batch.record_cause(job.ended);
     let record = RetiredJob { id, retired: world.batch.index, job, checks };
     world.batch.retired_changes.push(RetiredChange::Add(Arc::new(record)));
 }

@@ -47,6 +47,8 @@ pub fn signed(world: &World, e: &ResultsSigned) -> Admitted {
 pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
+    // A role is `None` if the agent does not hold that lease. The leases need the same role because they end together,
+    // and ordinary work is retried differently from a spot check.
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
     let first_role = roles.next().flatten();
     // A finished job with tasks accepts no failure reports, because the hub has to revoke its leases itself.

@@ -2,7 +2,7 @@
 //!
 //! An agent's *chain* is the hash chain of all results that it has delivered, in which each result has a *position*.
 //! The agent signs the chain to cover all results up to a position. A lease's *grace period* is how long it survives a
-//! disconnect. `world.batch.because(x)` records event `x` as a cause of the current event, for explanations.
+//! disconnect.
 
 use crate::adapter::Adapters;
 use crate::aggregation::{Outcome, SIGNATURE_WAIT};
@@ -36,7 +36,7 @@ pub fn rejected(world: &mut World, e: &ResultRejected) {
     let first = LeaseId { job, shard: shards.0[0].first, attempt };
     // `received` is the event that delivered the results.
     let received = world.aggregation.chains_mut().decide(agent, first, shards.count(), Outcome::Rejected(code));
-    world.batch.because(received);
+    world.batch.record_cause(received);
     // Only an invalid result ends the lease. Other rejections, such as that of a duplicate, leave leases as they are.
     if code == ResultRejection::BadResult {
         world.jobs.count_wrong_results(job, shards.count());
@@ -66,6 +66,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
         }
     }
 
+    // The results of finished jobs have been paid for above, but those jobs have no further use for them.
     results.retain(|result| world.jobs.unfinished(result.lease.job).is_some());
     execution::results_signed(world, agent, &results, adapters);
 }

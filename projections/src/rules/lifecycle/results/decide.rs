@@ -94,6 +94,8 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         }
         for ((job, attempt, is_requeued), accruals) in groups {
             d.working_on(job);
+            // The shards are requeued before their payment is reversed, because `credit.voided` expects that order. The
+            // last argument is `None` because the agent has reported no error.
             if is_requeued && d.world.jobs.unfinished(job).is_some() {
                 let shards = Runs::ascending(accruals.keys().copied());
                 execution::requeue(

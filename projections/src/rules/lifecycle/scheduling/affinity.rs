@@ -44,6 +44,7 @@ impl FreedCpus {
         // If no other job has freed CPUs on this agent, each finished lease may be replaced by several, because short
         // tasks are queued several to a CPU.
         let factor = if is_alone { leases_per_cpu(&world.jobs[job]) } else { 1 };
+        // Resetting the count keeps the job from claiming the same freed CPUs twice in this pass over the queue.
         Some((job, core::mem::take(count) * factor))
     }
 }
@@ -64,6 +65,7 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     // The job must also be allowed to overtake the next jobs of its own project and owner. Keeping its CPUs holds both
     // slightly above their fair share, so those jobs would never be first in line, and would starve.
     let mut room = FreeCapacity::default();
+    // Only the jobs whose shards would fit on this agent if it were empty are competing for it.
     room.add(capacity);
     let requirement_classes = queue
         .requirement_classes()
@@ -86,6 +88,7 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) 
     // Never overtake a job that has nothing running and that a user is probably waiting for: it has had no result yet,
     // or it is an open job to which the user adds tasks.
     let is_awaited = competitor.running_count() == 0 && (competitor.accepted_count == 0 || competitor.accepts_tasks());
+    // Prefetched tasks are queued several to a CPU, so the counts of leases have to be converted to CPUs.
     let own_cpus = job.running_count() / leases_per_cpu(job);
     let competitor_cpus = competitor.running_count().div_ceil(leases_per_cpu(competitor));
 

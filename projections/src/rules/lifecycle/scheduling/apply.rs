@@ -1,9 +1,9 @@
 //! How events about leases affect the subsystems.
 //!
-//! Calls to `execution` do what differs between built-in kinds and tasks. `world.batch.because(x)` records event `x` as
-//! a cause of the current event, for explanations. A *race* is several attempts at one shard that run at the same time,
-//! of which the first result wins. A lease is *withdrawn* if the project or the agent's owner no longer consents to its
-//! task.
+//! Calls to `execution` do what differs between built-in kinds and tasks.
+//!
+//! A *race* is several attempts at one shard that run at the same time, of which the first result wins. A lease is
+//! *withdrawn* if the project or the agent's owner no longer consents to its task.
 
 use super::moves;
 use crate::jobs::Progress;
@@ -26,6 +26,7 @@ const QUOTED_BYTES_MAX: usize = 1024;
 
 /// Grants the leases of assigned shards.
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
+    // A job of a built-in kind may have to be pinned to the software builds of the agent that gets its first shards.
     execution::before_assignment(world, e);
     let now = world.now();
     let count = e.shards.count();
@@ -38,10 +39,12 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let fair_share_charge =
         u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
     world.scheduler.charge(e.job, fair_share_charge, world.tenants[job.project()].weight);
-    let note_cause = |available: EventIndex| world.batch.because(available.max(freed_by));
+    let note_cause = |available: EventIndex| world.batch.record_cause(available.max(freed_by));
     // `is_first` says whether these are the first attempts at their shards.
     let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, note_cause);
+    // If the leases are spot checks, verification has to know which agent is carrying them out.
     execution::after_assignment(world, e, freed_by);
+    // The job counts the shards as running, which may bring its project to its quota of running shards.
     advance(world, e.job, Progress::Leased { is_first }, count);
 }
 
@@ -52,6 +55,8 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
     let now = world.now();
     let LeaseEnd { job, shards, .. } = end;
+    // The next three calls look the leases up, so they have to come before `scheduler.fail` removes them.
+    // `leases_ending` records a task's interrupted attempt, or reopens an unanswered spot check.
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
     execution::leases_ending(world, end, reason, reported.as_ref());
@@ -59,12 +64,13 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     // The scheduler calls this with each `shard.assigned` event that granted some of the leases.
     let note_assignment_as_cause = |assigned| {
         if reason == RequeueReason::Expired {
-            world.batch.because(assigned);
+            world.batch.record_cause(assigned);
         }
     };
     let failure = LeaseFailure { reason, reported: reported.map(quoted), blames_agent: is_failure, cause: now.index };
     world.scheduler.fail(end, failure, &world.jobs[job], &world.cluster, note_assignment_as_cause);
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
+    // If one of these tasks was paying for a software build on the agent, another waiting task takes that over.
     execution::leases_ended(world, end);
     // With these leases gone, the job may start or stop waiting for credits, or may be ready to retire.
     funding::refresh_escrow(world, job);
@@ -109,24 +115,28 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
         RevokeReason::Disallowed => (withdrawal(world, end), RequeueReason::Disallowed),
         RevokeReason::PreemptedTooOften => (Some(world.jobs[e.job].updated), RequeueReason::PreemptedTooOften),
     };
-    world.batch.because(cause.expect("every revocation has a cause"));
+    world.batch.record_cause(cause.expect("every revocation has a cause"));
+    // Billing needs the leases to be live, so it comes before they end.
     execution::bill_interrupted(world, end, Interruption::Revoked(reason));
     end_without_result(world, end, reason, None);
 }
 
 /// Ends leases of shards for which another attempt's result was accepted in this batch.
+///
+/// Unlike [`end_without_result`], this neither blames the agent nor arranges a retry, because the shards have a result.
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     let now = world.now();
     execution::bill_interrupted(world, end, Interruption::Revoked(RequeueReason::Raced));
     blobs::forget_uploads(world, end);
     execution::leases_ending(world, end, RequeueReason::Raced, None);
-    world.scheduler.end_lost_race(end, &world.jobs[end.job], now, |accepted| world.batch.because(accepted));
+    world.scheduler.end_lost_race(end, &world.jobs[end.job], now, |accepted| world.batch.record_cause(accepted));
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
     execution::leases_ended(world, end);
 }
 
 /// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
+    // The attempt's log, if there is one, has arrived in a separate event just before this report.
     let text = world.scheduler.take_attempt_log(e).unwrap_or_default();
     let now = world.now();
     // If the hub had asked for the task back in order to move it, this is the agent that it moves to.
@@ -135,6 +145,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         _ if move_target.is_some() => RequeueReason::Moved,
         // The agent has run short of a resource, so the scheduler limits its leases for a while.
         code if code.shortage().is_some() => world.scheduler.note_shortage(e, now),
+        // A failure is excused if a task was handed back unstarted, or if a built-in shard has reserved too little.
         _ => execution::excuse_failure(world, e).unwrap_or(RequeueReason::Failed),
     };
     let end =
@@ -146,6 +157,8 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     if let Some(target) = move_target {
         prefer_agent(world, e.job, e.shards.0[0].first, target);
     }
+    // A hand-back suggests that tasks wait too long in agents' queues, so the job's tasks are no longer prefetched. The
+    // tasks that were waiting for a build will prefer this agent, which now has their software.
     if reason == RequeueReason::HandedBack {
         execution::handed_back(world, end, &set_aside_leases);
     }
@@ -159,12 +172,14 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
         execution::withdraw_results(world, e)
     } else {
         let ended = world.scheduler.take_ended_lease(e);
-        world.batch.because(ended.cause);
+        world.batch.record_cause(ended.cause);
         execution::count_failure(world, &ended);
         ended.agent
     };
     let now = world.now();
     // `metadata.cause` is the latest of the causes that have been recorded for this event.
     world.scheduler.requeue(&world.jobs[e.job], e, agent, world.batch.metadata.cause, now);
+    // A built-in shard loses the checkpoints that can no longer be trusted, and a task counts its agent if that agent
+    // has vanished with it.
     execution::requeued(world, e, agent);
 }

@@ -29,6 +29,8 @@ pub fn assign(d: &mut Decider<'_>, assignment: Assignment) {
         execution::reserve_for(d, job, assignment.shards.count());
     }
     grant(d, assignment);
+    // The job's next task may need a larger deposit than these. Without it, the job would leave the queue as if it were
+    // out of credits.
     execution::reserve_for_next(d, job);
 }
 
@@ -53,6 +55,8 @@ pub(super) fn place(
     let job = &world.jobs[id];
     let passed_over_count = Cell::new(0);
     let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
+    // `suits_job` applies the job's own objections, such as to an agent that is still building its software, and
+    // `may_use` protects the withheld agents. `is_eligible` adds the caller's conditions.
     let suits_job = suits_job(d, (id, shard), demand);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && suits_job(agent);
     let stays_for = |agent, time| world.scheduler.fleet()[agent].stays_for(time, world.elapsed());

@@ -20,6 +20,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
     let agent = e.agent;
     let index = world.batch.index;
     for &lease @ LeaseId { job, shard, attempt } in &e.crashed {
+        // If the code below panics, this job gets the blame.
         world.working_on(job);
         let failed_attempts = &world.scheduler.history(job, shard).failed_attempts;
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.unfinished(job).is_some();

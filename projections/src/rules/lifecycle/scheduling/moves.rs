@@ -27,9 +27,11 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
     if !d.world.scheduler.fleet().any_ready() {
         return;
     }
+    // `fetching` has the attempts whose agents have reported that they are fetching inputs or building software.
     let unstarted = d.sample(UNSTARTED_SEEN_MAX, |count, random| d.world.scheduler.attempts().fetching(count, random));
     let mut unplaceable = BTreeSet::new();
     for (lease @ LeaseId { job, shard, attempt }, holder) in unstarted {
+        // If the code below panics, this job gets the blame.
         d.working_on(job);
         if let Some(target) = better_agent(d, lease, holder, &mut unplaceable)
             && d.may_assign()
@@ -41,7 +43,7 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
 
 /// Records that an agent is being asked to hand a task back.
 pub fn requested(world: &mut World, e: &MoveRequested) {
-    world.batch.because(world.jobs[e.job].updated);
+    world.batch.record_cause(world.jobs[e.job].updated);
     let now = world.elapsed();
     world.scheduler.attempts_mut().request_move(e.lease(), e.target, now);
 }
@@ -63,6 +65,7 @@ fn has_idle_room(d: &Decider<'_>, agent: AgentId, demand: &Demand) -> bool {
         let answer_due = requested_at.after(ANSWER_TIME_MAX);
         if answer_due > d.world.elapsed() {
             idle_count = idle_count.saturating_sub(1);
+            // No event marks the lapse of a request, so the leader has to be woken to use the CPU that it frees.
             d.wake_at(d.world.clocks().date_of(answer_due));
         }
     }
@@ -117,6 +120,9 @@ fn better_agent(
 }
 
 /// Returns whether a task that has not started may be taken from its holder at all.
+///
+/// A task in a *race* already has attempts on several agents. During and just after an outage of the hub, no task
+/// moves, because the delay may not be its holder's.
 fn may_move(d: &Decider<'_>, lease: LeaseId, holder: AgentId, grant: &Grant) -> bool {
     let scheduler = &d.world.scheduler;
     let work = scheduler.work(lease.job).expect("the caller has found the job's work");

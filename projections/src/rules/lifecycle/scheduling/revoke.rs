@@ -102,6 +102,7 @@ fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Opt
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
                 None => d.emit(LeaseExpired { job, agent, shards, attempt }),
             }
+            // A finished job of tasks keeps its reserved credits for as long as it has leases that may still be billed.
             execution::release_escrow_after_leases(d, job);
             requeue_ended_leases(d);
         }

@@ -57,7 +57,7 @@ struct SearchState {
 }
 
 impl SearchState {
-    fn new() -> SearchState {
+    fn unlimited() -> SearchState {
         SearchState { free_capacity: FreeCapacity::UNLIMITED, ..SearchState::default() }
     }
 
@@ -119,7 +119,7 @@ impl QueueCursor {
     }
 
     fn search_of(&mut self, class: RequirementClass) -> &mut SearchState {
-        self.searches.entry(class).or_insert_with(SearchState::new)
+        self.searches.entry(class).or_insert_with(SearchState::unlimited)
     }
 
     /// Searches a class again from the head of the queue.
@@ -175,10 +175,13 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
     while let Some((class, next)) = cursor.next_entry(&d.world.scheduler)
         && d.may_assign()
     {
+        // If the code below panics, this job gets the blame.
         d.working_on(next.job);
         let search = cursor.search_of(class);
         let offer = offer(d, search, next.job, next.entry);
-        // A job whose warm workers have just freed CPUs on the chosen agent may take that agent instead.
+        // Starting a Python worker is slow. So a job whose workers have just become idle on the chosen agent may take
+        // it out of turn, within the limit that `affinity` sets. `next` then stays first in line. Such a job gets
+        // untouched shards, which a pass that serves only retries must not assign.
         let affinity_offer = match offer {
             Offer::Leases { agent, .. } if scope == Scope::Everything => {
                 offer_freed_cpus(d, &mut freed, agent, next.job)
@@ -213,6 +216,7 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
 /// That happens if the job's next unassigned shards belong to another stage, or were held back by its retries.
 fn assign_from_queue(d: &mut Decider<'_>, cursor: &mut QueueCursor, assignment: Assignment) {
     let job = assignment.job;
+    // A job's untouched shards are its last queue entry, so `last` returns their class if the job has that entry.
     let class_before = d.world.scheduler.queue().requirement_classes_of(job).last();
     d.assignable -= assignment.shards.count();
     assign(d, assignment);
@@ -243,6 +247,8 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
     if starts_left == 0
         && let Some(expiry) = scheduler.next_start_expiry()
     {
+        // A task that is slow to start stops counting after a while. That causes no event, so the leader has to be
+        // woken in order to assign more.
         d.wake_at(d.world.clocks().date_of(expiry));
     }
     startable_count(&d.world, job).min(starts_left).min(d.assignable)
@@ -256,7 +262,9 @@ fn assignable_count(d: &Decider<'_>, job: JobId) -> u64 {
 /// completed. Each job that is tried uses up its count for this agent.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
     while let Some((job, count)) = freed.take_job(&d.world, agent, first) {
-        let search = SearchState::new();
+        // This job is not the one that the pass has reached, so it gets a fresh search. The offer is limited to
+        // `agent`, where the job's workers are.
+        let search = SearchState::unlimited();
         let count_max = count.min(assignable_count(d, job));
         if count_max > 0
             && let offer @ Offer::Leases { .. } = offer_untouched(d, &search, job, count_max, |id| id == agent)
@@ -280,6 +288,7 @@ fn offer_untouched(
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
+    // Untouched shards have no time at which they became ready, so only the index in their position matters.
     let (_, from) = search.start_of(id, QueueEntry::Untouched);
     // A run is a range of consecutive shards.
     let Some(run) = work.untouched().first_fitting(from, &search.free_capacity) else { return Offer::Nothing };
@@ -289,6 +298,7 @@ fn offer_untouched(
     let Some((agent, fitting_count)) = place(d, (id, first), demand, is_wanted) else {
         let is_eligible = suits_job(d, (id, first), demand);
         let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &search.blocked, is_eligible);
+        // The shards of a run start in order, so the search goes on with the next run, whose shards may be smaller.
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
@@ -331,6 +341,7 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueE
     let stay_min = work.history(first).stay_min;
     let stays = |agent| world.scheduler.fleet()[agent].stays_for(stay_min, world.elapsed());
     // Retries that need a longer-lived agent can wait for days, so skip the whole entry if there is no such agent.
+    // The query asks for a single agent that stays, whatever the shard's size and whichever sizes are blocked.
     if stay_min.0 > 0
         && world.scheduler.fleet().closest_to_room(&demand.requirement_class(), 1, &[], 1, stays).is_empty()
     {
@@ -346,6 +357,7 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueE
     let may_retry = |agent| {
         let objection = objection_to(agent);
         if let Some(Objection::AvoidedUntil(at)) = objection {
+            // This objection lapses without an event, so the leader has to be woken to try the agent again.
             d.wake_at(at);
         }
         objection.is_none()

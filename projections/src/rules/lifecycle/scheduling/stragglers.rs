@@ -50,6 +50,8 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         }
         let mut excluded = work.race(shard).map_or_else(|| alloc::vec![holder], |race| race.agents.clone());
         excluded.extend(&history.failed_attempts.failed_by);
+        // The history does not cover an ordinary attempt that is still running, and the new attempt needs a higher
+        // number than both.
         let last_attempt = history.last_attempt.max(grant.attempt);
         match groups.iter_mut().find(|group| group.excluded == excluded && group.last_attempt == last_attempt) {
             Some(group) => group.shards.push(shard),
@@ -71,11 +73,14 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
         d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
     for (assigned, holder) in grants {
         let grant = d.world.scheduler.leases().granted(holder, assigned);
+        // A grant that is late because of an outage of the hub would be no faster on another agent.
         if grant.is_some_and(|grant| outages::may_have_held_up(d, grant)) {
             continue;
         }
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned) {
+            // If the code below panics, this job gets the blame.
             d.working_on(job);
+            // The shards come from one grant and none needs a special lease, so the first one's demand stands for all.
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
             let Some(attempt) = last_attempt.checked_add(1) else { continue };
             if unplaceable_demands.contains(&demand) {
