@@ -12,7 +12,7 @@ use forge_event::Version;
 use futures::future::{BoxFuture, Shared};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use reqwest::{Method, RequestBuilder};
+use reqwest::{Method, RequestBuilder, Url};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -26,7 +26,7 @@ const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
 /// Extra time for a response that the hub sends right at the deadline.
 const GRACE: Duration = Duration::from_millis(500);
 /// Request header that asks for the URLs of all nodes, and response header that lists them.
-const NODES: &str = "forge-nodes";
+pub(crate) const NODES: &str = "forge-nodes";
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -46,6 +46,8 @@ pub struct Client {
     /// For each node, the liveness check that was started last, and when.
     liveness: Mutex<HashMap<String, (Instant, LivenessCheck)>>,
     discovered: Mutex<Vec<String>>,
+    /// The configured nodes followed by the discovered ones, once the former have all failed.
+    widened: OnceLock<Vec<String>>,
     project: OnceLock<String>,
     deadline: OnceLock<Instant>,
     idempotency_key: String,
@@ -72,6 +74,7 @@ impl Client {
             search: OnceLock::new(),
             liveness: Mutex::default(),
             discovered: Mutex::default(),
+            widened: OnceLock::new(),
             project: OnceLock::new(),
             deadline: OnceLock::new(),
             idempotency_key: config.idempotency_key.clone().unwrap_or_else(random_key),
@@ -102,9 +105,42 @@ impl Client {
         self.discovered.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Returns the base URLs of the nodes to try. The list can only grow, so an index into it stays valid.
+    pub(crate) fn nodes(&self) -> &[String] {
+        self.widened.get().unwrap_or(&self.config.nodes)
+    }
+
+    /// Adds the nodes that the cluster has advertised to those to try, and returns whether that has added any.
+    ///
+    /// Call it only when the configured nodes have failed. As long as they work, a user who has named a node gets that
+    /// node's answers.
+    pub(crate) fn widen_to_discovered(&self) -> bool {
+        let configured = &self.config.nodes;
+        let mut nodes = configured.clone();
+        for url in self.discovered() {
+            // Without TLS, the key would go to whoever has that address as seen from here, which may not be the node.
+            if url.starts_with("https://") && !nodes.contains(&url) {
+                nodes.push(url);
+            }
+        }
+        nodes.len() > configured.len() && self.widened.set(nodes).is_ok()
+    }
+
+    /// Stores the URLs that `node` advertises in a response, whatever its status.
+    pub(crate) fn discover_nodes(&self, node: &str, response: &reqwest::Response) {
+        // The hub tells only callers that have a key. If an agent gets a list, something in between has made it up.
+        if self.config.key.is_none() {
+            return;
+        }
+        let Some(list) = response.headers().get(NODES).and_then(|list| list.to_str().ok()) else { return };
+        if let Some(nodes) = trusted_nodes(&self.config.url(node, "/"), response.url(), list) {
+            *self.discovered.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
+        }
+    }
+
     /// Returns the base URL of the last node that responded.
     pub fn current_node(&self) -> &str {
-        &self.config.nodes[self.current.load(Ordering::Relaxed)]
+        &self.nodes()[self.current.load(Ordering::Relaxed)]
     }
 
     /// Has the next request try the first node again, even if it has failed before.
@@ -141,7 +177,8 @@ impl Client {
         async move { request.send().await.is_ok_and(|response| response.status().is_success()) }
     }
 
-    /// Returns whether a node is alive. Waiting transfers share one check, so as not to add to the load that delays them.
+    /// Returns whether a node is alive. Waiting transfers share one check, so as not to add to the load that delays
+    /// them.
     pub(crate) fn is_alive(&self, node: &str) -> LivenessCheck {
         let mut checks = self.liveness.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((started, check)) = checks.get(node)
@@ -244,6 +281,9 @@ impl Client {
             if answer.is_some() {
                 return answer;
             }
+            if self.widen_to_discovered() {
+                continue;
+            }
             // A client that waits through outages retries even after errors that look permanent. A certificate error,
             // for example, may only be due to a captive portal.
             let cause = failed.problem.as_ref().map_or_else(|| failed.causes(), |problem| problem.detail.clone());
@@ -258,12 +298,13 @@ impl Client {
 
     /// Tries each node once, moving on when one fails or is slow. Returns `None` if another round might succeed.
     async fn round(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
-        let Config { nodes, timeouts, .. } = &self.config;
+        let first = self.current.load(Ordering::Relaxed);
+        let nodes = self.nodes();
+        let timeouts = &self.config.timeouts;
         // After `hedge_after` without a response, the next node is tried in parallel. A DELETE gets the full timeout,
         // because it can take seconds on a healthy node.
         let hedge_after = if request.method == Method::DELETE { timeouts.attempt } else { timeouts.hedge_after };
         let hedge_after = hedge_after + 2 * self.link.delay().unwrap_or_default();
-        let first = self.current.load(Ordering::Relaxed);
         let mut untried = (first..nodes.len()).chain(0..first).peekable();
         let mut attempts = FuturesUnordered::new();
         let mut explain_timer = std::pin::pin!(tokio::time::sleep(EXPLAIN_AFTER + request.wait));
@@ -330,6 +371,7 @@ impl Client {
         if request.wait.is_zero() {
             self.link.record_delay(started.elapsed());
         }
+        self.discover_nodes(node, &response);
         if !response.status().is_success() {
             return Ok(Err(problem_of(response).await));
         }
@@ -344,12 +386,8 @@ impl Client {
         }))
     }
 
-    /// Stores the node URLs that a response advertises, and passes its warnings and log position to the observer.
+    /// Passes the warnings and the log position in a response to the observer.
     fn read_headers(&self, response: &Response) {
-        if let Some(nodes) = response.header(NODES) {
-            let nodes = nodes.split(',').map(|url| url.trim().to_owned()).collect();
-            *self.discovered.lock().unwrap_or_else(PoisonError::into_inner) = nodes;
-        }
         if let Some(warning) = response.header(forge_api::blob::WARNING_HEADER) {
             self.notify(Notice::Warning(warning));
         }
@@ -376,7 +414,7 @@ impl Client {
     /// Reports why there is no response yet. `pending` is the number of attempts still in flight.
     fn explain_delay(&self, failed: &FailedAttempts, pending: usize, remaining: Duration) {
         if self.retry_policy() != RetryPolicy::Unlimited
-            && let Some(cause) = &failed.summary(self.config.nodes.len(), pending)
+            && let Some(cause) = &failed.summary(self.nodes().len(), pending)
         {
             self.notify(Notice::Delayed { cause, remaining });
         }
@@ -389,3 +427,15 @@ impl Client {
 
 /// What a node has responded.
 type Answer = std::result::Result<Response, Problem>;
+
+/// Returns those of the comma-separated URLs in `list` that may be sent the key.
+///
+/// Returns `None` if the request to `asked` was redirected to another origin, which has no say in where the key goes.
+/// A list that arrived over TLS never leads away from TLS.
+pub(crate) fn trusted_nodes(asked: &str, responder: &Url, list: &str) -> Option<Vec<String>> {
+    if Url::parse(asked).ok()?.origin() != responder.origin() {
+        return None;
+    }
+    let is_as_secure = |url: &&str| url.starts_with("https://") || responder.scheme() == "http";
+    Some(list.split(',').map(str::trim).filter(is_as_secure).map(String::from).collect())
+}

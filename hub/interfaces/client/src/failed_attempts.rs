@@ -20,6 +20,11 @@ pub struct FailedAttempts {
     pub idempotency_key: Option<String>,
 }
 
+/// Returns whether a `no_leader` problem says that the cluster has a leader, which only this node cannot reach.
+pub(crate) fn names_leader(problem: &Problem) -> bool {
+    problem.more.contains_key("leader")
+}
+
 impl FailedAttempts {
     /// Records an error response, which replaces the previous one unless that is more informative.
     pub(crate) fn add_problem(&mut self, problem: Problem) {
@@ -56,7 +61,9 @@ impl FailedAttempts {
         let is_quorum_lost = unreachable_count < node_count && unreachable_count * 2 > node_count;
         let mut parts = Vec::new();
         match &self.problem {
-            Some(problem) if problem.code != Code::NoLeader => parts.push(problem.detail.clone()),
+            Some(problem) if problem.code != Code::NoLeader || names_leader(problem) => {
+                parts.push(problem.detail.clone())
+            }
             None if !is_quorum_lost => {}
             _ => parts.push("no leader".to_owned()),
         }
@@ -77,7 +84,7 @@ impl FailedAttempts {
     /// Returns whether a node has reported that there is no leader, or most are down and the rest timed out.
     pub fn is_leaderless(&self) -> bool {
         match &self.problem {
-            Some(problem) => problem.code == Code::NoLeader,
+            Some(problem) => problem.code == Code::NoLeader && !names_leader(problem),
             None if self.misconfiguration().is_some() => false,
             None => {
                 // `no_response` lists both the nodes that timed out and those that are down.

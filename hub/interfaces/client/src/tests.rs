@@ -182,3 +182,33 @@ fn enum_values_of_a_later_release_are_unknown_and_preserved() {
     assert_eq!(*body, (states, MemberState::Unknown, Suggestion::plain("use more GPUs")));
     assert_eq!(serde_json::json!(body).to_string(), json);
 }
+
+#[tokio::test]
+async fn failing_node_leads_to_the_others_but_only_over_tls() {
+    let advertised = "forge-nodes: http://127.0.0.1:1, https://127.0.0.1:2";
+    let unavailable =
+        format!("HTTP/1.1 503 Unavailable\r\n{advertised}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    let (named, _) = node(&[&unavailable, &unavailable]).await;
+    let agent = client(vec![named.clone()]);
+    assert!(agent.send(write()).await.is_err());
+    assert_eq!(agent.nodes(), [named.as_str()], "a client without a key believes no list");
+
+    let (named, _) = node(&[&unavailable, &unavailable]).await;
+    let config = Config { nodes: vec![named.clone()], key: Some("key".into()), ..Config::default() };
+    let client = Client::new(config).expect("a valid configuration");
+    let Err(Error::Unavailable(failed)) = client.send(write()).await else { panic!("no node can respond") };
+    assert_eq!(Vec::from_iter(failed.no_response.keys()), ["https://127.0.0.1:2"]);
+    assert_eq!(client.nodes(), [&named, "https://127.0.0.1:2"]);
+}
+
+#[test]
+fn advertised_nodes_lead_neither_away_from_tls_nor_to_a_stranger() {
+    let trusted = |asked, responder: &str| {
+        let responder = responder.parse().expect("a URL");
+        crate::client::trusted_nodes(asked, &responder, "http://a, https://b").map(|nodes| nodes.join(" "))
+    };
+    assert_eq!(trusted("http://hub/", "http://hub/v1/jobs").as_deref(), Some("http://a https://b"));
+    assert_eq!(trusted("https://hub/", "https://hub:443/v1/jobs").as_deref(), Some("https://b"));
+    assert_eq!(trusted("https://hub/", "https://login/"), None);
+    assert_eq!(trusted("https://hub/", "http://hub/"), None);
+}

@@ -1,8 +1,9 @@
-//! Streaming requests. Unlike other requests they are not hedged, go to one node at a time, and fail only if they stall.
+//! Streaming requests. Unlike other requests they are not hedged, go to one node at a time, and fail only if they
+//! stall.
 
-use crate::client::Client;
+use crate::client::{Client, NODES};
 use crate::error::{Error, Result, cause_of, problem_of};
-use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
+use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE, names_leader};
 use crate::link::LIVENESS_INTERVAL;
 use crate::outage::Wait;
 use bytes::Bytes;
@@ -57,7 +58,7 @@ impl<'a> Transfer<'a> {
     }
 
     fn url(&self) -> &str {
-        &self.client.config.nodes[self.node]
+        &self.client.nodes()[self.node]
     }
 
     /// Builds a request for the shared connection.
@@ -92,10 +93,12 @@ impl<'a> Transfer<'a> {
                 }
             }
         };
-        tokio::select! { biased;
-            response = request.send() => response.map_err(|error| self.no_response(cause_of(&error))),
-            () = stalled => Err(self.no_response(TIMEOUT_CAUSE.into())),
-        }
+        let response = tokio::select! { biased;
+            response = request.header(NODES, "?").send() => response.map_err(|error| self.no_response(cause_of(&error)))?,
+            () = stalled => return Err(self.no_response(TIMEOUT_CAUSE.into())),
+        };
+        self.client.discover_nodes(self.url(), &response);
+        Ok(response)
     }
 
     /// Like [`Transfer::send`], for a request without a body, which measures the delay.
@@ -133,11 +136,19 @@ impl<'a> Transfer<'a> {
             Error::Unavailable(_) | Error::ConnectionLost(_) => (true, false),
             _ => (false, false),
         };
+        if matches!(&error, Error::Problem(problem) if problem.code == Code::StorageDegraded || names_leader(problem)) {
+            // The trouble is this node's own, and may last, so what the node has received is not worth waiting for.
+            self.stay_until = Instant::now();
+        }
         let was_interrupted = self.has_progressed && !matches!(error, Error::Problem(_));
         let retry_timeout =
             if must_stay_on_node || was_interrupted { OUTAGE_MAX } else { self.client.config.timeouts.unreachable };
         let client_node = &self.client.current;
-        let node_count = self.client.config.nodes.len();
+        let failed_count = self.failures.map_or(0, |(_, count)| count) + 1;
+        if is_transient && !must_stay_on_node && failed_count >= self.client.nodes().len() {
+            self.client.widen_to_discovered();
+        }
+        let node_count = self.client.nodes().len();
 
         // Choose the error to report. "No response" is merged with earlier ones, and never replaces an actual error
         // response, which says more.
@@ -153,8 +164,14 @@ impl<'a> Transfer<'a> {
         *failure_count += 1;
         let needs_more_attempts =
             *failure_count < self.client.config.transfer_attempts_min && failing_since.elapsed() < OUTAGE_MAX;
-        let is_exhausted =
-            failing_since.elapsed() >= retry_timeout && *failure_count >= node_count && !needs_more_attempts;
+        // A transfer that has stayed with one node must still get the time to try the others.
+        let has_untried_nodes = node_count > 1
+            && self.stay_until.elapsed() < self.client.config.timeouts.unreachable
+            && self.has_progressed;
+        let is_exhausted = failing_since.elapsed() >= retry_timeout
+            && *failure_count >= node_count
+            && !needs_more_attempts
+            && !has_untried_nodes;
         if !is_transient {
             return Err(error);
         }
@@ -179,7 +196,8 @@ impl<'a> Transfer<'a> {
     }
 }
 
-/// Returns the pause after `failure_count` failures in a row. It is random, because a whole fleet may have failed at once.
+/// Returns the pause after `failure_count` failures in a row. It is random, because a whole fleet may have failed at
+/// once.
 fn backoff(error: &Error, failure_count: usize) -> Duration {
     let is_busy = matches!(error, Error::Problem(problem) if problem.status == 429 || problem.code == Code::Overloaded);
     let mean = if is_busy { BACKOFF * (1 << (failure_count - 1).min(DOUBLINGS_MAX)) } else { BACKOFF };
