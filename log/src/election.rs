@@ -3,6 +3,9 @@
 //! A leader sends its next heartbeat only after the response to the last one, so the gap between two of them grows with
 //! the round-trip time, with packet loss and with the load on either machine. The timeout follows that gap, like an
 //! accrual failure detector (Hayashibara et al., 2004).
+//!
+//! An election also takes several writes to disk, one after another. A node that has just entered a term allows for
+//! them, judging by its own last write. Otherwise slow disks would make every election time out and start the next one.
 
 use forge_event::Term;
 use forge_network::ROUND_TRIP_MAX;
@@ -14,6 +17,12 @@ use tokio::time::Instant;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
 /// A node votes for nobody else for this long after it has heard from a leader.
 pub const LEADER_LEASE: Duration = ROUND_TRIP_MAX;
+/// After a node has stored its vote, the winner has to receive it and store its victory, and its followers have to
+/// store that too. Each of these may take as long as one write.
+const WRITES_PER_ELECTION: u32 = 3;
+/// Longer writes do not prolong an election further. They are due to a hang of this node's disk, which says nothing
+/// about others.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(4);
 /// The time constant with which the estimate of the gap between heartbeats decays after a long gap.
 const MEMORY: Duration = Duration::from_secs(10);
 
@@ -30,11 +39,26 @@ pub struct ElectionTimer {
     /// The earliest time at which this node may start an election. A random delay is added to it.
     due: Instant,
     polled_at: Instant,
+    /// How long this node's last write to its log took.
+    write_time: Duration,
 }
 
 impl ElectionTimer {
     pub fn new(now: Instant) -> ElectionTimer {
-        ElectionTimer { term: 0, heard_at: None, gap: HEARTBEAT_INTERVAL, campaign_count: 0, due: now, polled_at: now }
+        ElectionTimer {
+            term: 0,
+            heard_at: None,
+            gap: HEARTBEAT_INTERVAL,
+            campaign_count: 0,
+            due: now,
+            polled_at: now,
+            write_time: Duration::ZERO,
+        }
+    }
+
+    /// Records how long this node's last write to its log took.
+    pub fn set_write_time(&mut self, write_time: Duration) {
+        self.write_time = write_time.min(WRITE_TIME_MAX);
     }
 
     /// Records a heartbeat from the leader of `term`.
@@ -76,12 +100,12 @@ impl ElectionTimer {
         if term > self.term {
             self.term = term;
             self.heard_at = None;
-            self.postpone(now);
+            self.postpone(now + WRITES_PER_ELECTION * self.write_time);
         }
     }
 
-    /// Leaves time for an election that has just started.
-    fn postpone(&mut self, now: Instant) {
+    /// Leaves time for an election that starts at `now`.
+    pub fn postpone(&mut self, now: Instant) {
         self.due = self.due.max(now + self.election_time());
     }
 
@@ -142,6 +166,17 @@ mod tests {
     fn own_pause_starts_no_election() {
         let (timer, heard) = after(&[150]);
         assert_eq!(timeout_ms((timer, heard + Duration::from_secs(60)), 0.0), 300);
+    }
+
+    #[test]
+    fn slow_disk_prolongs_an_election_but_not_the_wait_for_a_heartbeat() {
+        let (mut timer, heard) = after(&[150]);
+        timer.set_write_time(Duration::from_secs(3));
+        assert_eq!(timeout_ms((timer, heard), 0.0), 1000);
+
+        let mut timer = ElectionTimer::new(heard);
+        timer.set_write_time(Duration::from_secs(3));
+        assert_eq!(timeout_ms((timer, heard), 0.0), 9300);
     }
 
     #[test]

@@ -22,6 +22,7 @@
 mod apply;
 pub mod archive;
 mod backup;
+mod disk_timer;
 mod election;
 mod encoding;
 pub mod files;
@@ -38,6 +39,7 @@ pub mod role;
 mod rollback;
 mod rpc;
 mod shortage;
+mod silence;
 mod snapshot;
 mod store;
 mod types;
@@ -46,6 +48,7 @@ mod types;
 pub const RAFT_TARGET: &str = "openraft";
 
 pub use crate::backup::{BACKUP_FILES, BackupSegments, BackupWriter, Capture, Captured, restore};
+pub use crate::disk_timer::{DiskTimer, TimedWrite};
 pub use crate::handover::{Handover, VersionError, check_version, newest_snapshot};
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,

@@ -1,6 +1,7 @@
 //! The [`Log`] trait and its result and error types.
 
 use crate::backup::{BackupSegments, BackupWriter, Capture};
+use crate::disk_timer::DiskTimer;
 use crate::handover::Handover;
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
@@ -291,6 +292,14 @@ pub trait Log: Send + Sync + 'static {
 
     /// Watches whether disk space is low.
     fn storage_degraded(&self) -> watch::Receiver<bool>;
+
+    /// Returns the timer of this node's writes to its log.
+    fn write_timer(&self) -> Arc<DiskTimer> {
+        Arc::default()
+    }
+
+    /// Takes this node out of Raft, or puts it back. Meanwhile, the other nodes see it as down. Needs no disk.
+    fn set_withdrawn(&self, _is_withdrawn: bool) {}
 
     /// Spends some of the disk reserve, if there is one, so that a full disk accepts appends again for a while.
     fn make_room(&self) {}

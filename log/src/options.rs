@@ -3,6 +3,7 @@
 use crate::files::Files;
 use forge_event::NodeId;
 use forge_network::PublicKey;
+use futures::future::BoxFuture;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,9 +30,12 @@ pub enum Disk {
 pub enum Executor {
     /// On dedicated threads for the log writer, snapshots and the archive.
     Threads,
-    /// On the caller's runtime, for simulations. A commit takes `commit_latency` of virtual time.
-    Inline { commit_latency: Arc<dyn Fn() -> Duration + Send + Sync> },
+    /// On the caller's runtime, for simulations. Each commit first waits for the simulated disk.
+    Inline { wait_for_disk: WaitForDisk },
 }
+
+/// Returns a future that takes as much virtual time as one commit does.
+pub type WaitForDisk = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Called after each fsync of the log, with its duration and the number of entries it made durable.
 pub type FsyncObserver = Arc<dyn Fn(Duration, usize) + Send + Sync>;

@@ -103,15 +103,6 @@ impl Status {
             Some(_) => Health::Healthy,
         }
     }
-
-    /// Returns how many more voters can fail without interrupting writes, or `None` unless this node is the leader.
-    pub fn failure_tolerance(&self) -> Option<u64> {
-        self.role.leads()?;
-        let voters = || self.members.iter().filter(|member| member.voter);
-        let healthy = voters().filter(|member| self.health(member) == Health::Healthy).count();
-        let majority = voters().count() / 2 + 1;
-        Some(healthy.saturating_sub(majority) as u64)
-    }
 }
 
 /// How well a member replicates the log.

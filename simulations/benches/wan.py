@@ -90,7 +90,8 @@ class Host:
 
     def json(self, *argv, **options):
         done = self.forge(*argv, "-o", "json", **options)
-        return json.loads(done.stdout) if done.ok else {}
+        # `forge cluster status` prints a status even if its exit code says that the cluster needs attention.
+        return json.loads(done.stdout) if done.ok or (argv[:2] == ("cluster", "status") and done.stdout) else {}
 
 
 def _arrival(a, b, packet, at, chance):

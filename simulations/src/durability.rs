@@ -1,7 +1,7 @@
 //! Replaces nodes, loses disks and flips bits while files are being uploaded.
 //!
-//! The operator here is impatient and takes the cluster at its word: each fault comes as soon as the leader says that it is
-//! tolerated, and a removed node's disk is wiped as soon as it has left.
+//! The operator here is impatient and takes the cluster at its word: each fault comes as soon as the leader says that
+//! it is tolerated, and a removed node's disk is wiped as soon as it has left.
 
 use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
@@ -278,9 +278,8 @@ impl Run<'_> {
     async fn tolerance(&self) -> u64 {
         loop {
             if let Some(peers) = self.cluster.leader().and_then(|leader| self.cluster.peers(leader)) {
-                peers.refresh().await;
-                let quorum =
-                    peers.member_statuses().zip(self.status()).map(|(seen, status)| peers.quorum(&seen, &status));
+                tokio::join!(peers.refresh(), peers.refresh_reports());
+                let quorum = peers.member_statuses().map(|leader_view| peers.health(leader_view).quorum());
                 if let Some(tolerance @ 1..) = quorum.map(|quorum| quorum.failure_tolerance) {
                     return tolerance;
                 }

@@ -5,7 +5,7 @@ use crate::invariants::Observation;
 use crate::network::{Endpoint, LinkConditions, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{Fault, NODES, Plan, Target};
+use crate::plan::{Fault, Plan, Target};
 use crate::setup;
 use crate::trace::{Kind, Trace};
 use forge_event::codec::encode_batch;
@@ -68,8 +68,9 @@ impl FaultInjector {
         self.cluster.set_rules_broken(false);
         self.network.reconnect_all();
         self.network.set_conditions(LinkConditions::perfect());
-        for node in 1..=NODES {
+        for node in self.cluster.nodes() {
             self.cluster.storage(node).set_sync(SYNC_MS);
+            self.cluster.storage(node).set_hang(None);
             self.cluster.storage(node).cancel_power_cut();
             if self.cluster.storage(node).has_lost_power() {
                 self.cluster.crash(node);
@@ -87,7 +88,7 @@ impl FaultInjector {
         match target {
             Target::Node(node) => node,
             Target::Leader => leader,
-            Target::Follower => leader % NODES + 1,
+            Target::Follower => leader % self.cluster.node_count() + 1,
             Target::FirstAt(step) => self.oracle.steps().first_at(step).unwrap_or(leader),
         }
     }
@@ -105,7 +106,7 @@ impl FaultInjector {
             }
             Fault::CrashInElection { after_ms, down_ms } => {
                 let leader = self.node(Target::Leader);
-                let other = leader % NODES + 1;
+                let other = leader % self.cluster.node_count() + 1;
                 self.cluster.crash(leader);
                 self.trace.count_fault("leader crashed");
                 tokio::time::sleep(Duration::from_millis(after_ms)).await;
@@ -130,12 +131,12 @@ impl FaultInjector {
                 self.trace.count_fault("power cut of all nodes");
                 // Slow each sync down to 100–200 ms first, so that the power is likely to fail in the middle of a
                 // write.
-                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync((100, 200)));
+                self.cluster.nodes().for_each(|node| self.cluster.storage(node).set_sync((100, 200)));
                 tokio::time::sleep(Duration::from_millis(500)).await;
-                (1..=NODES).for_each(|node| self.cluster.crash(node));
-                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
+                self.cluster.nodes().for_each(|node| self.cluster.crash(node));
+                self.cluster.nodes().for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
                 tokio::time::sleep(Duration::from_millis(down_ms)).await;
-                for node in 1..=NODES {
+                for node in self.cluster.nodes() {
                     self.cluster.start(node).await;
                 }
             }
@@ -158,6 +159,19 @@ impl FaultInjector {
                 tokio::time::sleep(Duration::from_millis(for_ms)).await;
                 self.cluster.storage(node).set_sync(SYNC_MS);
             }
+            Fault::CutLink { from, distance, is_two_way, for_ms } => {
+                self.trace.count_fault(if is_two_way { "link cut, two-way" } else { "link cut, one-way" });
+                let from = self.node(from);
+                let to = (from + distance - 1) % self.cluster.node_count() + 1;
+                self.cut_links(Endpoint::Node(from), &[Endpoint::Node(to)], for_ms, (true, is_two_way)).await;
+            }
+            Fault::HangDisk { target, hang, for_ms } => {
+                let storage = self.cluster.storage(self.node(target));
+                self.trace.count_fault("hanging disk");
+                storage.set_hang(Some(hang));
+                tokio::time::sleep(Duration::from_millis(for_ms)).await;
+                storage.set_hang(None);
+            }
             Fault::Transfer => self.transfer().await,
             Fault::Rebalance { target } => self.cluster.redial(self.node(target)),
             Fault::Snapshot { target } => self.snapshot(self.node(target)).await,
@@ -169,14 +183,18 @@ impl FaultInjector {
                 self.trace.count_fault("hub offline");
                 let agent_count = self.oracle.read(|world| world.agents.iter().count() as u64);
                 let agents = Vec::from_iter((1..=agent_count).map(Endpoint::Agent));
-                join_all((1..=NODES).map(|node| self.cut_links(Endpoint::Node(node), &agents, for_ms, (true, true))))
-                    .await;
+                join_all(
+                    self.cluster
+                        .nodes()
+                        .map(|node| self.cut_links(Endpoint::Node(node), &agents, for_ms, (true, true))),
+                )
+                .await;
             }
             Fault::DisksStall { for_ms } => {
                 self.trace.count_fault("disks stalled");
-                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync((for_ms, for_ms)));
+                self.cluster.nodes().for_each(|node| self.cluster.storage(node).set_sync((for_ms, for_ms)));
                 tokio::time::sleep(Duration::from_secs(2)).await;
-                (1..=NODES).for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
+                self.cluster.nodes().for_each(|node| self.cluster.storage(node).set_sync(SYNC_MS));
             }
             Fault::FilesUnwritable { node_count, for_ms } => {
                 self.trace.count_fault("files unwritable");
@@ -186,11 +204,13 @@ impl FaultInjector {
             }
             Fault::ClockStep { node_count, by_ms } => {
                 self.trace.count_fault("clock stepped");
-                (1..=NODES).for_each(|node| self.cluster.step_clock(node, if node <= node_count { by_ms } else { 0 }));
+                self.cluster
+                    .nodes()
+                    .for_each(|node| self.cluster.step_clock(node, if node <= node_count { by_ms } else { 0 }));
             }
             Fault::AgentOffline { agent, for_ms } => {
                 self.trace.count_fault("agent offline");
-                let nodes: Vec<Endpoint> = (1..=NODES).map(Endpoint::Node).collect();
+                let nodes: Vec<Endpoint> = self.cluster.nodes().map(Endpoint::Node).collect();
                 self.cut_links(Endpoint::Agent(agent), &nodes, for_ms, (true, true)).await;
             }
         }
@@ -210,7 +230,7 @@ impl FaultInjector {
 
     /// Disconnects a node from its peers and from half of the agents.
     async fn cut(&self, node: u64, for_ms: u64, out: bool, into: bool) {
-        let others = (1..=NODES).filter(|n| *n != node).map(Endpoint::Node);
+        let others = self.cluster.nodes().filter(|n| *n != node).map(Endpoint::Node);
         let others: Vec<Endpoint> = others.chain((1..=3).map(|n| Endpoint::Agent(2 * n))).collect();
         self.cut_links(Endpoint::Node(node), &others, for_ms, (out, into)).await;
     }
@@ -238,7 +258,7 @@ impl FaultInjector {
     async fn rot(&self, node: u64) {
         let mut rotten = BTreeSet::new();
         loop {
-            let everywhere = (1..=NODES).map(|node| self.cluster.blob_files(node)).reduce(|a, b| &a & &b);
+            let everywhere = self.cluster.nodes().map(|node| self.cluster.blob_files(node)).reduce(|a, b| &a & &b);
             everywhere
                 .iter()
                 .flatten()
@@ -251,7 +271,7 @@ impl FaultInjector {
     async fn transfer(&self) {
         let Some(leader) = self.cluster.leader() else { return };
         let Some(log) = self.cluster.log(leader) else { return };
-        let to = NodeId(leader % NODES + 1);
+        let to = NodeId(leader % self.cluster.node_count() + 1);
         if log.transfer(to).await.is_ok() {
             self.trace.count_fault("leader transferred");
         }
@@ -315,21 +335,21 @@ impl FaultInjector {
             self.oracle.read(|world| world.tenants.blobs().from(Digest::default()).map(|(digest, _)| digest).collect());
         for digest in self.oracle.packs() {
             recorded.insert(digest);
-            if let Some(contents) = (1..=NODES).find_map(|node| self.cluster.read_blob_file(node, &digest)) {
+            if let Some(contents) = self.cluster.nodes().find_map(|node| self.cluster.read_blob_file(node, &digest)) {
                 self.oracle.observe(&Observation::PackRead { digest, contents: &contents });
             }
         }
-        let files: Vec<_> = (1..=NODES).map(|node| self.cluster.blob_files(node)).collect();
+        let files: Vec<_> = self.cluster.nodes().map(|node| self.cluster.blob_files(node)).collect();
         self.oracle.observe(&Observation::BlobFiles { recorded: &recorded, files: &files, is_swept });
         files.iter().map(|files| files.difference(&recorded).count()).sum()
     }
 
     /// Compares what each node has purged with what it and a majority have archived.
     pub fn check_archives(&self) {
-        let voters: Vec<NodeId> = (1..=NODES).map(NodeId).collect();
+        let voters: Vec<NodeId> = self.cluster.nodes().map(NodeId).collect();
         let majority = self.oracle.read(|world| world.cluster.archived_by_majority(&voters));
         let majority = self.oracle.entry_of(majority);
-        for node in 1..=NODES {
+        for node in self.cluster.nodes() {
             let Some(log) = self.cluster.log(node) else { continue };
             // Such a node may have set a snapshot aside, which the oracle sees only once the next format restores it.
             if log.superseded_by().is_some() {

@@ -2,6 +2,7 @@
 
 use crate::plan::{AgentKind, Fault, NODES, Plan, Target};
 use crate::rng::SimRng;
+use crate::storage::Hang;
 use forge_event::Digest;
 use forge_hub::storage::blobs::BlobDir;
 use std::fs;
@@ -23,11 +24,15 @@ pub(crate) fn plan(seed: u64) -> Plan {
         at_ms += rng.between(1_500, 5_000);
         schedule.push((at_ms - 1_000, Fault::Rebalance { target: Target::Node(outage % NODES + 1) }));
         let for_ms = rng.between(35_000, 60_000);
-        match (seed + outage) % 5 {
+        match (seed + outage) % 6 {
             0 => schedule.push((at_ms, Fault::PowerCut { down_ms: for_ms })),
             1 => schedule.push((at_ms, Fault::HubOffline { for_ms })),
             2 => schedule.push((at_ms, Fault::DisksStall { for_ms })),
             3 => schedule.push((at_ms, Fault::FilesUnwritable { node_count: rng.between(1, NODES), for_ms })),
+            4 => {
+                let target = *rng.pick(&[Target::Leader, Target::Follower]);
+                schedule.push((at_ms, Fault::HangDisk { target, hang: *rng.pick(&Hang::ALL), for_ms }));
+            }
             _ => {
                 let changes = [Fault::Transfer, Fault::Crash { target: Target::Leader, down_ms: 1_000 }];
                 let times = (at_ms..at_ms + for_ms).step_by(2_500);

@@ -14,6 +14,7 @@ mod broken_kind;
 pub mod churn;
 pub mod clients;
 pub mod clock;
+pub mod cuts;
 pub mod disk;
 mod durability;
 mod faults;
@@ -21,6 +22,7 @@ pub mod files;
 mod holds;
 mod hub_faults;
 pub mod invariants;
+pub mod lasting;
 mod lifecycles;
 pub mod long_shards;
 mod matrices;
@@ -43,6 +45,7 @@ mod world;
 
 pub use forge_rule_simulations::{cpu_count, rng, run_on_threads};
 pub use report::{Corpus, Failure, Report};
+pub use storage::Hang;
 pub use world::{plan_of, run_seed};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -54,10 +57,16 @@ pub struct Options {
     pub keep_lines: bool,
     /// Inject no faults.
     pub without_faults: bool,
+    /// Put the endpoints up to 300 ms apart, whatever the seed.
+    pub wide_area: bool,
     /// Replace nodes and disks while files are uploaded, instead of running jobs.
     pub durability: bool,
     /// Inject long outages of the hub, and no fault of any agent.
     pub hub_faults: bool,
+    /// End the usual faults with some that last, and require progress meanwhile.
+    pub liveness: bool,
+    /// Run one pattern of lasting cuts and check the status, instead of the usual jobs and faults.
+    pub cuts: bool,
     /// Upgrade the cluster to the next format, with faults at each step.
     pub upgrade: bool,
     /// Run long shards among short ones, instead of the usual jobs and faults.
@@ -109,7 +118,7 @@ pub const WORKLOADS: [&str; 40] = [
 ];
 
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 37] = [
+pub const FAULTS: [&str; 40] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -117,6 +126,8 @@ pub const FAULTS: [&str; 37] = [
     "message cut by partition",
     "partition, two-way",
     "partition, one-way",
+    "link cut, two-way",
+    "link cut, one-way",
     "crash",
     "crash during a write",
     "crash during an election",
@@ -126,6 +137,7 @@ pub const FAULTS: [&str; 37] = [
     "sector lost",
     "sector torn",
     "slow disk",
+    "hanging disk",
     "request hit a bug",
     "job hit a bug",
     "clock skewed",

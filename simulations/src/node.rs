@@ -13,12 +13,13 @@ use crate::invariants::Observation;
 use crate::lock;
 use crate::network::{Endpoint, Network, NodeTransport};
 use crate::oracle::{ObservedMachine, Oracle};
-use crate::plan::{NODES, Plan};
+use crate::plan::Plan;
 use crate::rng::SimRng;
 use crate::storage::{Image, Storage};
 use crate::trace::{Kind, Trace};
 use forge_event::{AgentId, CLUSTER_FORMAT, Digest, LeaseId, NodeId};
 use forge_hub::cluster::peers::Peers;
+use forge_hub::disks::{Directory, PROBE_INTERVAL};
 use forge_hub::dispatcher::{RestAccess, Sessions};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, CoreParts, NodeResources};
@@ -27,13 +28,15 @@ use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
 use forge_hub::storage::past::PastStates;
 use forge_hub::storage::prune;
 use forge_hub::storage::scrub::{self, ScrubConfig};
-use forge_hub::{Hub, Metrics};
+use forge_hub::{Hub, Metrics, blocking};
 use forge_log::{Disk, Executor, Log, Options, RaftLog, StateMachine};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -51,6 +54,7 @@ pub(crate) struct Cluster(Arc<Shared>);
 struct Shared {
     adapters: &'static BrokenKind,
     seed: u64,
+    node_count: u64,
     segment_events: u64,
     scrub: ScrubConfig,
     started: Instant,
@@ -116,7 +120,7 @@ struct Running {
 
 impl Cluster {
     pub fn new(plan: &Plan, network: Network, oracle: Oracle, trace: Trace) -> Cluster {
-        Cluster::with_nodes(NODES, plan, network, oracle, trace)
+        Cluster::with_nodes(plan.node_count, plan, network, oracle, trace)
     }
 
     /// Creates a cluster of `nodes` nodes. Nodes without a planned skew have accurate clocks.
@@ -153,6 +157,7 @@ impl Cluster {
         Cluster(Arc::new(Shared {
             adapters: BrokenKind::leak(),
             seed: plan.seed,
+            node_count: plan.node_count,
             segment_events: plan.segment_events,
             scrub: ScrubConfig::default(),
             started: Instant::now(),
@@ -173,6 +178,16 @@ impl Cluster {
     /// Switches the injected bug on or off in the rules of every node.
     pub fn set_rules_broken(&self, is_broken: bool) {
         self.0.adapters.set_broken(is_broken);
+    }
+
+    /// Returns the number of nodes that form the cluster at the start.
+    pub fn node_count(&self) -> u64 {
+        self.0.node_count
+    }
+
+    /// Returns the numbers of the nodes that form the cluster at the start.
+    pub fn nodes(&self) -> RangeInclusive<u64> {
+        1..=self.node_count()
     }
 
     pub fn add_agent(&self, number: u64, agent: KnownAgent) {
@@ -379,6 +394,10 @@ impl Cluster {
         });
         let router = router::of(&core, metrics.clone(), stop.clone());
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
+        tasks.spawn(peers.clone().poll());
+        for directory in [Directory::Log, Directory::Blobs] {
+            tasks.spawn(probe_disk(hub.clone(), storage.clone(), directory));
+        }
         tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
         tasks.spawn(blobs.clone().maintain(metrics.clone()));
         let blob_dir = blobs.dir().expect("a node has a blob directory").clone();
@@ -410,7 +429,9 @@ impl Cluster {
             public_key: None,
             disk: Disk::Backend(Arc::new(disk)),
             files: Arc::new(files),
-            executor: Executor::Inline { commit_latency: Arc::new(move || storage.sync_latency()) },
+            executor: Executor::Inline {
+                wait_for_disk: Arc::new(move || Box::pin(storage.clone().sync(Directory::Log))),
+            },
             on_fsync: Some(Arc::new(move |_, entries| synced.note(Kind::Synced, node, entries as u64, &[]))),
             reserve_bytes: 0,
             segment_events: self.0.segment_events,
@@ -421,7 +442,9 @@ impl Cluster {
     /// Opens a node's blob directory, and returns it with the other resources that the node starts with.
     fn resources(&self, node: u64) -> NodeResources {
         let folder = lock(&self.0.nodes).get_mut(&node).expect("the node exists").blob_folder.relocate();
-        let dir = BlobDir::open(folder).expect("the temporary directory is writable").unsynced();
+        let storage = self.storage(node);
+        let wait = move || blocking::block_on(&Handle::current(), storage.wait_while_hanging(Directory::Blobs));
+        let dir = BlobDir::open(folder).expect("the temporary directory is writable").simulated(wait);
         NodeResources {
             blobs: Some(dir),
             rest: Some(RestAccess { ca_pem: Arc::new(|| None) }),
@@ -477,6 +500,17 @@ impl Cluster {
             let _ = tokio::time::timeout(Duration::from_secs(5), log.shutdown()).await;
             while tasks.join_next().await.is_some() {}
         });
+    }
+}
+
+/// Does what the threads of [`forge_hub::disks`] do, in simulated time.
+async fn probe_disk(hub: Hub, storage: Storage, directory: Directory) {
+    let timer = hub.disks().probe(directory);
+    loop {
+        let write = timer.start();
+        storage.clone().sync(directory).await;
+        drop(write);
+        tokio::time::sleep(PROBE_INTERVAL.saturating_sub(timer.last())).await;
     }
 }
 

@@ -1,12 +1,20 @@
 //! The configuration and fault schedule of a run, derived from its seed.
+//!
+//! Each seed leaves out some kinds of fault altogether, and gives the others weights of its own. With all kinds in
+//! every run, some would keep hiding others: a node that often crashes never notices that its disk hangs.
+//!
+//! Source: Groce et al., "Swarm testing" (2012).
 
 use crate::clock::Skew;
+use crate::cuts::Case;
+use crate::lasting::LastingFaults;
 use crate::long_shards::LongShards;
 use crate::network::LinkConditions;
 use crate::rng::SimRng;
 use crate::steps::Step;
+use crate::storage::Hang;
 
-/// Number of nodes in a run.
+/// Number of nodes in a run, unless its plan asks for another.
 pub const NODES: u64 = 3;
 /// The most CPUs that an agent has. The second agent, which is an honest anchor, always has this many.
 pub const AGENT_CPUS_MAX: u32 = 4;
@@ -101,6 +109,20 @@ pub enum Fault {
         sync_ms: u64,
         for_ms: u64,
     },
+    /// The node's messages to one other node are dropped, and with `is_two_way` also the responses. The other node is
+    /// `distance` further on, wrapping around.
+    CutLink {
+        from: Target,
+        distance: u64,
+        is_two_way: bool,
+        for_ms: u64,
+    },
+    /// Every write to one or both of the node's disks waits until `for_ms` have passed.
+    HangDisk {
+        target: Target,
+        hang: Hang,
+        for_ms: u64,
+    },
     Transfer,
     /// The node has all its agents connect again, as it does with some after another node has started.
     Rebalance {
@@ -112,8 +134,8 @@ pub enum Fault {
     },
     /// A batch built on stale state is appended, as if by a deposed leader.
     StaleBatch,
-    /// The node's data is copied, and restored at least `age_ms` later. If the others' log `is_purged` by then, the node
-    /// may need a snapshot.
+    /// The node's data is copied, and restored at least `age_ms` later. If the others' log `is_purged` by then, the
+    /// node may need a snapshot.
     Rollback {
         target: Target,
         age_ms: u64,
@@ -171,6 +193,7 @@ pub struct Upgrade {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
+    pub node_count: u64,
     pub agent_kinds: Vec<AgentKind>,
     pub clients: u64,
     pub jobs_each: u64,
@@ -198,6 +221,10 @@ pub struct Plan {
     pub search_limit: Option<u16>,
     pub long_shards: Option<LongShards>,
     pub upgrade: Option<Upgrade>,
+    /// The faults that follow those of the schedule, and last until every job has ended.
+    pub lasting: Option<LastingFaults>,
+    /// What replaces the usual clients and faults.
+    pub case: Option<Case>,
     /// Whether all agents are honest and stay up, so that no attempt may be lost.
     pub has_only_hub_faults: bool,
 }
@@ -214,6 +241,10 @@ impl Plan {
     }
 
     pub fn of(seed: u64) -> Plan {
+        Plan::with_nodes(seed, NODES)
+    }
+
+    pub fn with_nodes(seed: u64, node_count: u64) -> Plan {
         let rng = &mut SimRng::of(seed, "plan");
         let agents = rng.between(4, 6);
         let mut agent_kinds = vec![AgentKind::Honest, AgentKind::Honest];
@@ -228,7 +259,7 @@ impl Plan {
             late_permille: rng.between(5, 40) as u32,
             late_ms: (5, rng.between(20, 150)),
         };
-        let skews = (0..NODES)
+        let skews = (0..node_count)
             .map(|_| Skew {
                 offset_ms: rng.between(0, 3_000) as i64 - 1_500,
                 drift_permille: rng.between(0, 20) as i64 - 10,
@@ -239,13 +270,14 @@ impl Plan {
         let period_count = if is_long { LONG_RUN_PERIODS } else { 1 };
         Plan {
             seed,
+            node_count,
             agent_kinds,
             clients: 3,
             jobs_each: 18,
             is_wide_area: seed.is_multiple_of(4),
             conditions,
             skews,
-            schedule: schedule(rng, period_ms, period_count),
+            schedule: Swarm::new(rng, node_count).schedule(rng, period_ms, period_count),
             faults_ms: period_ms * period_count,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
@@ -256,79 +288,148 @@ impl Plan {
             search_limit: *rng.pick(&[None, Some(1), Some(1), Some(2)]),
             long_shards: None,
             upgrade: None,
+            lasting: None,
+            case: None,
             has_only_hub_faults: false,
         }
     }
 }
 
-fn schedule(rng: &mut SimRng, period_ms: u64, period_count: u64) -> Vec<(u64, Fault)> {
-    let mut all = Vec::new();
-    for from_ms in (0..period_count).map(|period| period * period_ms) {
-        all.extend(period(rng, period_ms).into_iter().map(|(at_ms, fault)| (from_ms + at_ms, fault)));
-    }
-    // Roll back at most once, because a second loss could take the only remaining copy of a blob.
-    if rng.chance(600) {
-        let rollback =
-            Fault::Rollback { target: target(rng), age_ms: rng.between(200, 3_000), is_purged: rng.chance(500) };
-        all.push((rng.between(0, period_count * period_ms - 5_000), rollback));
-    } else {
-        all.push((rng.between(0, 3_000), Fault::BitRot { target: target(rng) }));
-    }
-    all.sort_by_key(|(at_ms, _)| *at_ms);
-    all
+/// The kinds of fault among which a seed chooses.
+#[derive(Clone, Copy)]
+enum FaultKind {
+    Crash,
+    CrashMidWrite,
+    CrashInElection,
+    PowerCut,
+    Partition,
+    DropOutgoing,
+    DropIncoming,
+    CutLink,
+    SlowDisk,
+    HangDisk,
+    Transfer,
+    RulesBug,
+    Snapshot,
 }
 
-/// Returns the faults of one period, in any order.
-fn period(rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
-    // Every run loses at least one leader.
-    let kill = match rng.below(3) {
-        0 => Fault::Crash { target: Target::Leader, down_ms: rng.between(700, 2_500) },
-        1 => Fault::CrashMidWrite {
-            target: Target::Leader,
-            operations: rng.between(1, 24),
-            down_ms: rng.between(700, 2_500),
-        },
-        _ => Fault::Partition { target: Target::Leader, for_ms: rng.between(1_500, 3_000) },
+impl FaultKind {
+    const ALL: [FaultKind; 13] = {
+        use FaultKind::*;
+        [
+            Crash,
+            CrashMidWrite,
+            CrashInElection,
+            PowerCut,
+            Partition,
+            DropOutgoing,
+            DropIncoming,
+            CutLink,
+            SlowDisk,
+            HangDisk,
+            Transfer,
+            RulesBug,
+            Snapshot,
+        ]
     };
-    let mut all = vec![(rng.between(300, faults_ms - 4_000), kill)];
-    for _ in 0..rng.between(5, 10) {
-        all.push((rng.between(0, faults_ms - 500), fault(rng)));
-    }
-    for _ in 0..rng.between(2, 5) {
-        all.push((rng.between(500, faults_ms - 500), Fault::Snapshot { target: target(rng) }));
-    }
-    for _ in 0..rng.between(4, 8) {
-        all.push((rng.between(0, faults_ms - 500), Fault::StaleBatch));
-    }
-    for _ in 0..rng.below(3) {
-        all.push((rng.between(2_000, faults_ms - 500), Fault::Prune));
-    }
-    all
 }
 
-fn target(rng: &mut SimRng) -> Target {
-    match rng.below(5) {
-        0 => Target::Leader,
-        1 => Target::Follower,
-        _ => Target::Node(rng.between(1, NODES)),
-    }
+/// One seed's mix of faults.
+struct Swarm {
+    node_count: u64,
+    /// The kinds that can occur, each as often as its weight says.
+    kinds: Vec<FaultKind>,
 }
 
-fn fault(rng: &mut SimRng) -> Fault {
-    let target = target(rng);
-    let down_ms = rng.between(100, 2_500);
-    let for_ms = rng.between(300, 2_500);
-    match rng.below(16) {
-        0 | 1 => Fault::Crash { target, down_ms },
-        2 | 3 => Fault::CrashMidWrite { target, operations: rng.between(1, 24), down_ms },
-        4 => Fault::CrashInElection { after_ms: rng.between(300, 700), down_ms },
-        5 => Fault::PowerCut { down_ms: rng.between(50, 800) },
-        6 => Fault::Partition { target, for_ms },
-        7 => Fault::DropOutgoing { target, for_ms },
-        8 => Fault::DropIncoming { target, for_ms },
-        9 | 10 => Fault::SlowDisk { target, sync_ms: rng.between(20, 120), for_ms },
-        11 | 12 => Fault::Transfer,
-        13 | 14 => Fault::RulesBug { for_ms },
-        _ => Fault::Snapshot { target },
+impl Swarm {
+    fn new(rng: &mut SimRng, node_count: u64) -> Swarm {
+        let mut kinds = vec![*rng.pick(&FaultKind::ALL)];
+        for kind in FaultKind::ALL {
+            let weight = *rng.pick(&[0, 0, 0, 1, 2, 4]);
+            kinds.extend(std::iter::repeat_n(kind, weight));
+        }
+        Swarm { node_count, kinds }
+    }
+
+    fn schedule(&self, rng: &mut SimRng, period_ms: u64, period_count: u64) -> Vec<(u64, Fault)> {
+        let mut all = Vec::new();
+        for from_ms in (0..period_count).map(|period| period * period_ms) {
+            all.extend(self.period(rng, period_ms).into_iter().map(|(at_ms, fault)| (from_ms + at_ms, fault)));
+        }
+        // Roll back at most once, because a second loss could take the only remaining copy of a blob.
+        if rng.chance(600) {
+            let rollback = Fault::Rollback {
+                target: self.target(rng),
+                age_ms: rng.between(200, 3_000),
+                is_purged: rng.chance(500),
+            };
+            all.push((rng.between(0, period_count * period_ms - 5_000), rollback));
+        } else {
+            all.push((rng.between(0, 3_000), Fault::BitRot { target: self.target(rng) }));
+        }
+        all.sort_by_key(|(at_ms, _)| *at_ms);
+        all
+    }
+
+    /// Returns the faults of one period, in any order.
+    fn period(&self, rng: &mut SimRng, faults_ms: u64) -> Vec<(u64, Fault)> {
+        // Every run loses at least one leader.
+        let kill = match rng.below(3) {
+            0 => Fault::Crash { target: Target::Leader, down_ms: rng.between(700, 2_500) },
+            1 => Fault::CrashMidWrite {
+                target: Target::Leader,
+                operations: rng.between(1, 24),
+                down_ms: rng.between(700, 2_500),
+            },
+            _ => Fault::Partition { target: Target::Leader, for_ms: rng.between(1_500, 3_000) },
+        };
+        let mut all = vec![(rng.between(300, faults_ms - 4_000), kill)];
+        for _ in 0..rng.between(5, 10) {
+            all.push((rng.between(0, faults_ms - 500), self.fault(rng)));
+        }
+        for _ in 0..rng.between(2, 5) {
+            all.push((rng.between(500, faults_ms - 500), Fault::Snapshot { target: self.target(rng) }));
+        }
+        for _ in 0..rng.between(4, 8) {
+            all.push((rng.between(0, faults_ms - 500), Fault::StaleBatch));
+        }
+        for _ in 0..rng.below(3) {
+            all.push((rng.between(2_000, faults_ms - 500), Fault::Prune));
+        }
+        all
+    }
+
+    fn target(&self, rng: &mut SimRng) -> Target {
+        match rng.below(5) {
+            0 => Target::Leader,
+            1 => Target::Follower,
+            _ => Target::Node(rng.between(1, self.node_count)),
+        }
+    }
+
+    fn fault(&self, rng: &mut SimRng) -> Fault {
+        let target = self.target(rng);
+        let down_ms = rng.between(100, 2_500);
+        let for_ms = rng.between(300, 2_500);
+        // It takes several seconds to notice a broken link or a disk that hangs, so these faults last longer.
+        let long_ms = rng.between(300, 15_000);
+        match rng.pick(&self.kinds) {
+            FaultKind::Crash => Fault::Crash { target, down_ms },
+            FaultKind::CrashMidWrite => Fault::CrashMidWrite { target, operations: rng.between(1, 24), down_ms },
+            FaultKind::CrashInElection => Fault::CrashInElection { after_ms: rng.between(300, 700), down_ms },
+            FaultKind::PowerCut => Fault::PowerCut { down_ms: rng.between(50, 800) },
+            FaultKind::Partition => Fault::Partition { target, for_ms },
+            FaultKind::DropOutgoing => Fault::DropOutgoing { target, for_ms },
+            FaultKind::DropIncoming => Fault::DropIncoming { target, for_ms },
+            FaultKind::CutLink => {
+                let distance = rng.between(1, self.node_count - 1);
+                Fault::CutLink { from: target, distance, is_two_way: rng.chance(500), for_ms: long_ms }
+            }
+            FaultKind::SlowDisk => Fault::SlowDisk { target, sync_ms: rng.between(20, 120), for_ms },
+            FaultKind::HangDisk => Fault::HangDisk { target, hang: *rng.pick(&Hang::ALL), for_ms: long_ms },
+            FaultKind::Transfer => Fault::Transfer,
+            FaultKind::RulesBug => Fault::RulesBug { for_ms },
+            FaultKind::Snapshot => Fault::Snapshot { target },
+        }
     }
 }

@@ -28,6 +28,8 @@ pub struct Report {
     pub events: u64,
     pub shards: u64,
     pub acknowledged: u64,
+    /// The longest that a write took during lasting faults, or 0 if none was timed.
+    pub write_ms_max: u64,
     pub workloads: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<&'static str, u64>,
     /// The first failures of each invariant.
@@ -57,6 +59,8 @@ pub struct Corpus {
     pub shards: u64,
     pub events: u64,
     pub acknowledged: u64,
+    /// The longest that a write took during lasting faults, or 0 if none was timed.
+    pub write_ms_max: u64,
     pub workloads: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<&'static str, u64>,
     /// Failures with their seeds.
@@ -78,6 +82,7 @@ impl Corpus {
         self.shards += report.shards;
         self.events += report.events;
         self.acknowledged += report.acknowledged;
+        self.write_ms_max = self.write_ms_max.max(report.write_ms_max);
         for (workload, count) in &report.workloads {
             *self.workloads.entry(workload).or_default() += count;
         }
@@ -125,6 +130,9 @@ impl fmt::Display for Corpus {
         writeln!(f, "shards accepted    {}", self.shards)?;
         writeln!(f, "events             {}", self.events)?;
         writeln!(f, "acknowledgements   {}", self.acknowledged)?;
+        if self.write_ms_max > 0 {
+            writeln!(f, "slowest write      {:.1} s", seconds(self.write_ms_max))?;
+        }
         writeln!(f, "workloads")?;
         for (workload, count) in &self.workloads {
             writeln!(f, "  {workload:<32} {count}")?;

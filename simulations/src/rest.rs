@@ -2,7 +2,6 @@
 
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
-use crate::plan::NODES;
 use crate::rng::SimRng;
 use crate::setup::secret_of;
 use crate::trace::{Kind, Trace};
@@ -98,7 +97,7 @@ impl Caller {
 
     pub async fn send(&mut self, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
         loop {
-            let node = self.rng.between(1, NODES);
+            let node = self.rng.between(1, self.cluster.node_count());
             self.trace.note(Kind::Command, self.from.number(), node, request.uri().path().as_bytes());
             let there = Endpoint::Node(node);
             let handling = call(&self.cluster, node, request.clone().map(Body::from));

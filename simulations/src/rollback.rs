@@ -1,12 +1,11 @@
 //! Rolls a node back to an earlier copy of its data, as restoring a snapshot of its virtual machine would.
 //!
 //! An entry that only this node and one other have stored is one failure away from being lost, whatever the hub does.
-//! The copy is therefore restored only after the other two nodes have committed a write on their own, which proves that
-//! both have everything that this node acknowledged.
+//! The copy is therefore restored only after the other nodes have committed a write on their own, which proves that
+//! a majority has everything that this node acknowledged.
 
 use crate::faults::FaultInjector;
 use crate::invariants::Observation;
-use crate::plan::NODES;
 use crate::setup;
 use crate::trace::Kind;
 use forge_event::{CreditIssued, Credits};
@@ -17,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 /// How long to wait for a node to run, or before another attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// How long the node stays down for the other two to commit a write, before it helps them to form a quorum again.
+/// How long the node stays down for the others to commit a write, before it helps them to form a quorum again.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl FaultInjector {
@@ -38,7 +37,7 @@ impl FaultInjector {
                 let reference = format!("without n{node} {attempt}");
                 let write = CreditIssued { project: PROJECT, amount: Credits(1), reference: reference.clone() };
                 let written = timeout(WRITE_TIMEOUT, setup::admin(cluster, &reference, write.into())).await;
-                for other in (1..=NODES).filter(|other| is_log_purged && *other != node) {
+                for other in self.cluster.nodes().filter(|other| is_log_purged && *other != node) {
                     self.snapshot(other).await;
                 }
                 // Another fault may have started the node in the meantime.

@@ -1,11 +1,11 @@
-//! Bootstraps a three-node cluster with agents and credits, before any faults are injected.
+//! Bootstraps a cluster with agents and credits, before any faults are injected.
 
 use crate::agents::{self, SimAgent};
 use crate::clock::{self, Skew};
 use crate::network::Network;
 use crate::node::{Cluster, KnownAgent};
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_CPUS_MAX, AgentKind, NODES, Plan};
+use crate::plan::{AGENT_CPUS_MAX, AgentKind, Plan};
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
@@ -45,19 +45,19 @@ fn addresses(node: u64) -> Addresses {
 }
 
 async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
-    for node in 1..=NODES {
+    for node in cluster.nodes() {
         if !cluster.start(node).await {
             return Err(format!("n{node} failed to start on an empty disk"));
         }
     }
     bootstrap(cluster, plan.seed).await?;
-    for node in 2..=NODES {
+    for node in cluster.nodes().skip(1) {
         admit(cluster, node).await?;
     }
     let log = cluster.log(1).ok_or("n1 is not running")?;
     loop {
         let status = log.status();
-        if status.members.iter().filter(|m| m.voter).count() as u64 == NODES && !status.changing {
+        if status.members.iter().filter(|m| m.voter).count() as u64 == plan.node_count && !status.changing {
             break;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -4,10 +4,30 @@ use crate::disk::Sectors;
 use crate::lock;
 use crate::rng::SimRng;
 use crate::trace::Trace;
+use forge_hub::disks::Directory;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+
+/// How often an operation on a disk that hangs checks whether it still does.
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Which of a node's disks hang. The log and the blobs may be on different ones.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Hang {
+    Both,
+    Log,
+    Blobs,
+}
+
+impl Hang {
+    pub const ALL: [Hang; 3] = [Hang::Both, Hang::Log, Hang::Blobs];
+
+    fn affects(self, directory: Directory) -> bool {
+        self == Hang::Both || (self == Hang::Blobs) == (directory == Directory::Blobs)
+    }
+}
 
 /// A node's storage, which survives its crashes. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -22,6 +42,7 @@ pub(crate) struct Inner {
     /// Number of operations left before the power fails.
     fuse: Option<u64>,
     sync_ms: (u64, u64),
+    hang: Option<Hang>,
     pub(crate) rng: SimRng,
     trace: Trace,
 }
@@ -48,6 +69,7 @@ impl Storage {
             start_number: 0,
             fuse: None,
             sync_ms: (1, 4),
+            hang: None,
             rng,
             trace,
         })))
@@ -64,6 +86,7 @@ impl Storage {
     pub fn cut_power(&self) {
         let mut inner = lock(&self.0);
         inner.fuse = None;
+        inner.hang = None;
         inner.start_number += 1;
         let inner = &mut *inner;
         inner.disk.cut_power(&mut inner.rng, &inner.trace);
@@ -105,10 +128,27 @@ impl Storage {
         lock(&self.0).sync_ms = sync_ms;
     }
 
-    pub fn sync_latency(&self) -> Duration {
-        let mut inner = lock(&self.0);
-        let (least, most) = inner.sync_ms;
-        inner.rng.ms(least, most)
+    /// Makes disks hang, or respond again. A power cut ends a hang too.
+    pub fn set_hang(&self, hang: Option<Hang>) {
+        lock(&self.0).hang = hang;
+    }
+
+    /// Waits for as long as the disk of a directory hangs.
+    pub async fn wait_while_hanging(&self, directory: Directory) {
+        while lock(&self.0).hang.is_some_and(|hang| hang.affects(directory)) {
+            tokio::time::sleep(HANG_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Takes as long as a sync in a directory does.
+    pub async fn sync(self, directory: Directory) {
+        let latency = {
+            let mut inner = lock(&self.0);
+            let (least, most) = inner.sync_ms;
+            inner.rng.ms(least, most)
+        };
+        tokio::time::sleep(latency).await;
+        self.wait_while_hanging(directory).await;
     }
 }
 

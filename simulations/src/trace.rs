@@ -3,6 +3,7 @@
 use crate::lock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A kind of step.
@@ -33,6 +34,7 @@ struct Inner {
     lines: Option<Vec<String>>,
     faults: BTreeMap<&'static str, u64>,
     workloads: BTreeMap<&'static str, u64>,
+    write_time_max: Duration,
 }
 
 impl Trace {
@@ -45,6 +47,7 @@ impl Trace {
             lines: keep_lines.then(Vec::new),
             faults: BTreeMap::new(),
             workloads: BTreeMap::new(),
+            write_time_max: Duration::ZERO,
         })))
     }
 
@@ -107,6 +110,16 @@ impl Trace {
 
     pub fn workloads(&self) -> BTreeMap<&'static str, u64> {
         lock(&self.0).workloads.clone()
+    }
+
+    /// Records how long a write has taken to commit during lasting faults.
+    pub fn record_write_time(&self, time: Duration) {
+        let mut inner = lock(&self.0);
+        inner.write_time_max = inner.write_time_max.max(time);
+    }
+
+    pub fn write_time_max(&self) -> Duration {
+        lock(&self.0).write_time_max
     }
 
     /// Returns the digest and the step count.

@@ -6,7 +6,7 @@ use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
 use crate::node::Cluster;
 use crate::oracle::{Oracle, decode};
-use crate::plan::{NODES, Plan};
+use crate::plan::Plan;
 use crate::report::Report;
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -23,11 +23,15 @@ use tokio::task::JoinSet;
 
 /// Timeout after the faults for all requests to get a response, in simulated time.
 const RESPONSES_TIMEOUT: Duration = Duration::from_secs(240);
+/// The same during lasting faults. Simulated clients choose a node at random for each request, and so keep waiting for
+/// those that have failed.
+const LASTING_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Timeout for all jobs to finish. Leases of lost agents must expire first, and every leader change extends them.
 const JOBS_TIMEOUT: Duration = Duration::from_secs(1_200);
 /// Timeout for all nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for a sweep to begin once the grace period has passed, and for expired jobs and blobs to be deleted before that.
+/// Time for a sweep to begin once the grace period has passed, and for expired jobs and blobs to be deleted before
+/// that.
 const SWEEP_SLACK: Duration = Duration::from_secs(20);
 /// Time for the elections that follow the last fault.
 const SETTLING_TIME: Duration = Duration::from_secs(10);
@@ -46,8 +50,11 @@ pub fn plan_of(seed: u64, options: Options) -> Plan {
         Some(long_shards) => long_shards.plan(seed),
         None if options.hub_faults => crate::hub_faults::plan(seed),
         None if options.upgrade => crate::upgrade::plan(seed),
-        None => Plan::of(seed),
+        None if options.liveness => crate::lasting::plan(seed),
+        None if options.cuts => crate::cuts::plan(seed),
+        None => Plan::with_nodes(seed, if seed % 7 >= 5 { 5 } else { 3 }),
     };
+    plan.is_wide_area |= options.wide_area;
     if options.without_faults {
         plan.schedule.clear();
         plan.upgrade.iter_mut().for_each(|upgrade| upgrade.faults.clear());
@@ -79,7 +86,7 @@ async fn run_simulation(plan: &Plan, options: Options) -> Report {
     finish(&cluster, &oracle).await;
     tasks.abort_all();
     let virtual_ms = trace.now_us() / 1000;
-    (1..=NODES).for_each(|node| cluster.crash(node));
+    cluster.nodes().for_each(|node| cluster.crash(node));
     tokio::time::sleep(Duration::from_secs(6)).await;
     report(plan, &oracle, &trace, virtual_ms)
 }
@@ -116,26 +123,28 @@ async fn run_scenario(
         trace: trace.clone(),
     };
     tasks.spawn(watch_storage(injector.clone()));
-    match &plan.upgrade {
-        Some(upgrade) => injector.run_upgrade(plan, upgrade).await?,
-        None => injector.run(plan).await,
+    if let Some(upgrade) = &plan.upgrade {
+        injector.run_upgrade(plan, upgrade).await?;
+    } else if let Some(case) = &plan.case {
+        injector.run_case(case, plan, Client::new(1, plan, (cluster, network, oracle, trace))).await;
+    } else {
+        injector.run(plan).await;
     }
     injector.heal().await;
     release.send_replace(true);
+    if let Some(faults) = &plan.lasting {
+        injector.inject_lasting(faults);
+        if let Err(what) = finish_workload(&mut clients, oracle, LASTING_RESPONSES_TIMEOUT).await {
+            oracle.observe(&Observation::NoProgress { what: format!("{what}, with {faults:?}") });
+        }
+        injector.heal().await;
+    }
     let settled = oracle.clone();
     tasks.spawn(async move {
         tokio::time::sleep(SETTLING_TIME).await;
         settled.observe(&Observation::Settled);
     });
-    let answered = tokio::time::timeout(RESPONSES_TIMEOUT, async {
-        while let Some(client) = clients.join_next().await {
-            client.map_err(|e| format!("a client exited early: {e}"))?;
-        }
-        Ok(())
-    });
-    answered.await.unwrap_or_else(|_| Err("clients are still waiting for responses".to_owned()))?;
-    let ended = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |job| job.ended.is_none()));
-    ended.await.map_err(|_| "jobs did not finish".to_owned())?;
+    finish_workload(&mut clients, oracle, RESPONSES_TIMEOUT).await?;
     let retired = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |_| plan.retire_after_ms.is_some()));
     retired.await.map_err(|_| "jobs did not retire".to_owned())?;
     if plan.awaits_sweep {
@@ -145,9 +154,29 @@ async fn run_scenario(
     agreed.await.map_err(|_| "nodes did not converge".to_owned())
 }
 
+/// Waits until every client has had all its responses, and then until every job has ended.
+async fn finish_workload(
+    clients: &mut JoinSet<()>,
+    oracle: &Oracle,
+    responses_timeout: Duration,
+) -> Result<(), String> {
+    let answered = tokio::time::timeout(responses_timeout, async {
+        while let Some(client) = clients.join_next().await {
+            client.map_err(|e| format!("a client exited early: {e}"))?;
+        }
+        Ok(())
+    });
+    answered.await.unwrap_or_else(|_| Err("clients are still waiting for responses".to_owned()))?;
+    let ended = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |job| job.ended.is_none()));
+    ended.await.map_err(|_| "jobs did not finish".to_owned())
+}
+
 /// Starts the clients that submit the workload.
 fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace)) -> JoinSet<()> {
     let mut clients = JoinSet::new();
+    if plan.case.is_some() {
+        return clients;
+    }
     for number in 1..=plan.clients {
         clients.spawn(Client::new(number, plan, surroundings).run());
     }
@@ -216,7 +245,7 @@ async fn all_agree(cluster: &Cluster, oracle: &Oracle) {
         let is_overtaken = oracle.read(|world| pruned < world.cluster.versions().first_event());
         let has_pruned = |node| is_overtaken || cluster.log(node).is_some_and(|log| log.pruned() == pruned);
         let agrees = |node| cluster.committed(node).is_some_and(|c| c.read(|world| world.head == expected));
-        if (1..=NODES).all(|node| agrees(node) && has_pruned(node) && is_healthy(cluster, node)) {
+        if cluster.nodes().all(|node| agrees(node) && has_pruned(node) && is_healthy(cluster, node)) {
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -227,11 +256,11 @@ async fn all_agree(cluster: &Cluster, oracle: &Oracle) {
 async fn finish(cluster: &Cluster, oracle: &Oracle) {
     let frames = oracle.frames();
     // Check states first, because the nodes keep running while history is read.
-    for node in 1..=NODES {
+    for node in cluster.nodes() {
         let Some(committed) = cluster.committed(node) else { continue };
         oracle.check_final_state(node, &committed, is_healthy(cluster, node));
     }
-    for node in 1..=NODES {
+    for node in cluster.nodes() {
         let Some(log) = cluster.log(node) else { continue };
         let mut history = log.read_frames(EventIndex(log.pruned().0 + 1));
         let mut batches = oracle.batch_count(log.pruned());
@@ -262,6 +291,7 @@ fn report(plan: &Plan, oracle: &Oracle, trace: &Trace, virtual_ms: u64) -> Repor
         virtual_ms,
         workloads: trace.workloads(),
         faults: trace.faults(),
+        write_ms_max: trace.write_time_max().as_millis() as u64,
         failures: oracle.failures(),
         lines: trace.lines(),
         ..Report::default()

@@ -17,7 +17,8 @@ pub fn status(name: &str) -> Markup {
         "succeeded" | "completed" | "accepted" | "trusted" | "healthy" | "active" => "ok",
         "running" | "fetching" | "building" | "delivering" | "verifying" | "reducing" | "busy" => "active",
         "planning" | "queued" | "paused" | "backoff" | "draining" => "pending",
-        "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" | "failing" | "incompatible" => "warn",
+        "quarantined" | "lagging" | "syncing" | "repairing" | "leaderless" | "disconnected" | "failing"
+        | "incompatible" => "warn",
         "failed" | "rejected" | "expired" | "voided" | "recalled" | "removed" | "lost" | "stalled" | "degraded" => {
             "error"
         }

@@ -16,6 +16,7 @@
 //! * [`telemetry`]: metrics and log lines
 //! * [`handle`]: [`Hub`] and the committed state
 //! * [`retired`]: the database of finished jobs and of the rows of tasks
+//! * [`disks`]: how long the node's disks take to write
 //! * [`blocking`], [`clock`], `cbor`: threads for blocking work; time and randomness; the encoding of stored state
 
 pub mod blocking;
@@ -24,6 +25,7 @@ pub mod budget;
 mod cbor;
 pub mod clock;
 pub mod cluster;
+pub mod disks;
 pub mod dispatcher;
 pub mod handle;
 pub mod ingress;

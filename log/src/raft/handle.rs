@@ -3,6 +3,7 @@
 use super::proposals::propose;
 use super::{Core, Metrics, RaftLog, members, within};
 use crate::backup::{self, BackupSegments, BackupWriter, Capture};
+use crate::disk_timer::DiskTimer;
 use crate::handover::Handover;
 use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,
@@ -10,7 +11,6 @@ use crate::log::{
 };
 use crate::machine::FrozenState;
 use crate::role::{Role, Status};
-use crate::rpc::client::PeerClient;
 use crate::rpc::server::read_index;
 use crate::rpc::wire::{RaftRequest, RaftResponse};
 use crate::snapshot;
@@ -122,7 +122,7 @@ impl Log for RaftLog {
     }
 
     fn peer_version(&self, node: NodeId) -> Option<Version> {
-        self.core.transport.version_of(node)
+        self.core.network.transport.version_of(node)
     }
 
     fn snapshot_between(&self, after: EventIndex, upto: EventIndex) -> io::Result<Option<SnapshotBytes>> {
@@ -186,6 +186,14 @@ impl Log for RaftLog {
 
     fn segment_count(&self) -> watch::Receiver<u64> {
         self.core.archive.count()
+    }
+
+    fn write_timer(&self) -> Arc<DiskTimer> {
+        self.core.store.write_timer()
+    }
+
+    fn set_withdrawn(&self, is_withdrawn: bool) {
+        self.core.network.silence.set_withdrawn(is_withdrawn);
     }
 
     fn make_room(&self) {
@@ -257,8 +265,7 @@ impl Core {
             let leader = leader.filter(|leader| *leader != self.node.0);
             *timeout_error = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
-                let mut client =
-                    PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(leader));
+                let mut client = self.network.client(NodeId(leader));
                 let mut role = self.role.subscribe();
                 let response = tokio::select! { biased;
                     response = client.request(RaftRequest::ReadIndex, forge_network::round_trips(3)) => response.ok(),

@@ -72,7 +72,7 @@ struct Core {
     store: LogStore,
     space: Arc<Space>,
     archive: Arc<Archive>,
-    transport: Arc<dyn Transport>,
+    network: Network,
     rollback_detector: Arc<RollbackDetector>,
     stall_tracker: replicas::StallTracker,
     role: watch::Sender<Role>,
@@ -141,6 +141,7 @@ impl RaftLog {
         let network = Network {
             transport: transport.clone(),
             rollback_detector: rollback_detector.clone(),
+            silence: Arc::default(),
             ends: store.ends(),
             machine: machine.clone(),
             executor: executor.clone(),
@@ -161,7 +162,15 @@ impl RaftLog {
             // pre-vote fails.
             raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
         }
-        tasks.spawn(timers::run(raft.clone(), timer.clone(), rollback_detector.clone(), progress.clone()));
+        let timers = timers::Timers {
+            raft: raft.clone(),
+            election_timer: timer.clone(),
+            write_timer: store.write_timer(),
+            silence: network.silence.clone(),
+            rollback_detector: rollback_detector.clone(),
+            progress: progress.clone(),
+        };
+        tasks.spawn(timers.run());
 
         let (snapshot_requests, requests) = mpsc::channel(1);
         let server = Server {
@@ -174,7 +183,7 @@ impl RaftLog {
             space: space.clone(),
             archive: archive.clone(),
             progress: progress.clone(),
-            network,
+            network: network.clone(),
             snapshot_requests,
             receiving: Arc::new(AtomicU64::new(0)),
         };
@@ -202,7 +211,7 @@ impl RaftLog {
             store,
             space,
             archive,
-            transport,
+            network,
             rollback_detector,
             stall_tracker: replicas::StallTracker::default(),
             role,

@@ -9,6 +9,7 @@ use crate::encoding::to_bytes;
 use crate::machine::StateMachine;
 use crate::options::Executor;
 use crate::rollback::{RollbackDetector, StoredCounts};
+use crate::silence::Silence;
 use crate::snapshot::SnapshotFile;
 use crate::store::LogEnds;
 use crate::types::{Types, Vote};
@@ -40,12 +41,15 @@ const IN_FLIGHT_MAX: usize = 64;
 const COMMIT_WAIT: Duration = Duration::from_millis(2);
 /// Timeout for the response to the oldest append in flight, which includes the follower's fsync.
 const APPEND_TIMEOUT: Duration = forge_network::round_trips(4);
+/// Timeout for a vote, which includes the voter's fsync. A vote that arrives late still counts.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// Creates one client per peer and purpose.
 #[derive(Clone)]
 pub struct Network {
     pub transport: Arc<dyn Transport>,
     pub rollback_detector: Arc<RollbackDetector>,
+    pub silence: Arc<Silence>,
     /// The end of this node's log.
     pub ends: watch::Receiver<LogEnds>,
     pub machine: Arc<dyn StateMachine>,
@@ -56,6 +60,7 @@ pub struct Network {
 pub struct PeerClient {
     transport: Arc<dyn Transport>,
     rollback_detector: Arc<RollbackDetector>,
+    silence: Arc<Silence>,
     to: NodeId,
     /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
@@ -70,14 +75,11 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient {
-            ends: Some(self.ends.clone()),
-            ..PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(target))
-        }
+        PeerClient { ends: Some(self.ends.clone()), ..self.client(NodeId(target)) }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
-        PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), NodeId(target))
+        self.client(NodeId(target))
     }
 
     async fn new_snapshot_client(&mut self, target: u64, _node: &openraft::BasicNode) -> PeerClient {
@@ -86,18 +88,28 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Network {
+    /// Returns a client for requests and heartbeats.
+    pub fn client(&self, to: NodeId) -> PeerClient {
+        PeerClient {
+            transport: self.transport.clone(),
+            rollback_detector: self.rollback_detector.clone(),
+            silence: self.silence.clone(),
+            to,
+            ends: None,
+            exporter: None,
+            kept: None,
+            number: 0,
+        }
+    }
+
     /// Returns a client that can also send snapshots.
     pub fn snapshot_client(&self, to: NodeId) -> PeerClient {
         let exporter = Some((self.machine.clone(), self.executor.clone()));
-        PeerClient { exporter, ..PeerClient::new(self.transport.clone(), self.rollback_detector.clone(), to) }
+        PeerClient { exporter, ..self.client(to) }
     }
 }
 
 impl PeerClient {
-    pub fn new(transport: Arc<dyn Transport>, rollback_detector: Arc<RollbackDetector>, to: NodeId) -> Self {
-        PeerClient { transport, rollback_detector, to, ends: None, exporter: None, kept: None, number: 0 }
-    }
-
     /// Sends a numbered request and waits for its response. The link is reused unless the exchange fails.
     async fn exchange<T: DeserializeOwned>(
         &mut self,
@@ -105,6 +117,7 @@ impl PeerClient {
         encode: impl FnOnce(u64) -> Vec<u8>,
         deadline: Duration,
     ) -> io::Result<T> {
+        self.silence.check_takes_part()?;
         self.number += 1;
         let number = self.number;
         let exchange = async {
@@ -168,6 +181,7 @@ impl PeerClient {
         snapshot: SnapshotFile,
         deadline: Duration,
     ) -> io::Result<Vote> {
+        self.silence.check_may_lead()?;
         let (machine, executor) = self.exporter.clone().expect("Raft sends snapshots through a snapshot client");
         let link = within(deadline, self.transport.open(self.to, LinkKind::Snapshot)).await?;
         let chunks = executor.stream("forge-snapshot-send", move |out| snapshot.export(&*machine, out));
@@ -183,6 +197,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        self.silence.check_may_lead().map_err(unreachable)?;
         let stored = self.rollback_detector.stored();
         let encode = |number| encode_append(number, &request, stored);
         let response = self.exchange(LinkKind::Heartbeat, encode, option.hard_ttl()).await;
@@ -200,9 +215,10 @@ impl RaftNetworkV2<Types> for PeerClient {
         // Only a replication client watches the ends of the log, and pipelines its appends.
         let Some(ends) = self.ends.clone() else { return stream_append_sequential(self, input, option) };
         Box::pin(async move {
+            self.silence.check_may_lead().map_err(unreachable)?;
             let link =
                 within(APPEND_TIMEOUT, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
-            Ok(pipeline(link, input, ends, self.rollback_detector.stored())
+            Ok(pipeline(link, input, ends, self.rollback_detector.stored(), self.silence.clone())
                 .map(|item| item.map_err(unreachable))
                 .boxed())
         })
@@ -211,10 +227,10 @@ impl RaftNetworkV2<Types> for PeerClient {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let request = RaftRequest::Vote(self.encoded_vote(&request));
-        self.request_vote(request, option.hard_ttl()).await.map_err(unreachable)
+        self.request_vote(request, VOTE_TIMEOUT).await.map_err(unreachable)
     }
 
     async fn pre_vote(
@@ -283,6 +299,7 @@ fn pipeline<S>(
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
     mut stored: StoredCounts,
+    silence: Arc<Silence>,
 ) -> impl Stream<Item = io::Result<AppendResult<Types>>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
@@ -298,7 +315,10 @@ where
             }
             // Only the first append on a link carries `stored`.
             let message = encode_append(number, &request, std::mem::take(&mut stored));
-            let sent = within(APPEND_TIMEOUT, send_message(&mut *sender, &message)).await;
+            let sent = match silence.check_may_lead() {
+                Ok(()) => within(APPEND_TIMEOUT, send_message(&mut *sender, &message)).await,
+                silent => silent,
+            };
             drop(message);
             if let Err(error) = sent {
                 tracing::debug!(%error, "failed to send an append");

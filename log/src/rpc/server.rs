@@ -85,6 +85,9 @@ impl Server {
             return;
         }
         let Peer::Member(from) = incoming.from else { return };
+        if self.network.silence.is_withdrawn() {
+            return;
+        }
         let server = self.clone();
         let kind = incoming.kind;
         let link = incoming.link;
@@ -141,6 +144,7 @@ impl Server {
         receiver: &mut dyn FrameReceiver,
     ) -> io::Result<Option<(u64, AppendEntriesRequest<Types>)>> {
         let Some(message) = recv_message(receiver).await? else { return Ok(None) };
+        self.network.silence.check_takes_part()?;
         let (number, request, stored) = decode_append(&message)?;
         self.rollback_detector.hear(from, stored);
         // Reject an append that contradicts an entry which this node has committed, as can happen if a majority has
@@ -226,6 +230,7 @@ impl Server {
     /// Handles one request. A node that was rolled back, meaning that it has fewer entries than it was once seen to
     /// hold, neither gets a vote nor gives one.
     async fn respond(&self, from: NodeId, request: RaftRequest) -> io::Result<RaftResponse> {
+        self.network.silence.check_takes_part()?;
         if let RaftRequest::PreVote(vote) | RaftRequest::Vote(vote) = &request {
             self.rollback_detector.check_own_log(from, vote.stored);
             let stored = self.rollback_detector.stored_count_of(from);

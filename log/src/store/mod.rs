@@ -59,6 +59,7 @@ mod writer;
 pub use space::Space;
 pub use table::create;
 
+use crate::disk_timer::DiskTimer;
 use crate::encoding::EncodedVote;
 use crate::files::{Files, RESERVE_FILE};
 use crate::log::Fault;
@@ -105,6 +106,7 @@ struct Shared {
     space: Arc<Space>,
     ends: watch::Sender<LogEnds>,
     on_fsync: Option<FsyncObserver>,
+    write_timer: Arc<DiskTimer>,
     fault: watch::Sender<Option<Fault>>,
     /// Set once an orderly close has written everything to disk.
     is_closed: AtomicBool,
@@ -156,6 +158,7 @@ impl LogStore {
             files: options.files.clone(),
             space,
             on_fsync: options.on_fsync.clone(),
+            write_timer: Arc::default(),
             fault,
             is_closed: AtomicBool::new(false),
         });
@@ -167,9 +170,9 @@ impl LogStore {
                 let thread = std::thread::Builder::new().name("forge-log-writer".into());
                 thread.spawn(move || writer.run_on_thread(receiver))?;
             }
-            Executor::Inline { commit_latency } => {
+            Executor::Inline { wait_for_disk } => {
                 let writer = Writer::new(shared.clone(), journal, Flusher::Caller, ends);
-                tokio::spawn(writer.run_inline(receiver, commit_latency.clone()));
+                tokio::spawn(writer.run_inline(receiver, wait_for_disk.clone()));
             }
         }
         Ok(LogStore { shared, commands })
@@ -178,6 +181,11 @@ impl LogStore {
     /// Returns the monitor of free disk space.
     pub fn space(&self) -> Arc<Space> {
         self.shared.space.clone()
+    }
+
+    /// Returns the timer of the write batches.
+    pub fn write_timer(&self) -> Arc<DiskTimer> {
+        self.shared.write_timer.clone()
     }
 
     /// Subscribes to the end indices of the written and the committed entries.

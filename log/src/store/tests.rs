@@ -69,7 +69,7 @@ fn open_store(disk: Disk, folder: &Path, executor: Executor) -> io::Result<LogSt
 }
 
 fn inline() -> Executor {
-    Executor::Inline { commit_latency: Arc::new(|| Duration::from_micros(200)) }
+    Executor::Inline { wait_for_disk: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_micros(200)))) }
 }
 
 struct Build;

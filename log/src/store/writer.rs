@@ -7,13 +7,13 @@ use super::record::ChainDigest;
 use super::table::ChainEnd;
 use super::{Shared, catch_panic};
 use crate::encoding::{EncodedVote, entry_pieces};
+use crate::options::WaitForDisk;
 use crate::types::{Entry, LogId};
 use openraft::entry::RaftEntry;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -104,24 +104,24 @@ impl Writer {
 
     /// Runs until the store is closed or fails.
     pub fn run_on_thread(mut self, mut commands: mpsc::Receiver<Command>) {
+        let timer = self.shared.write_timer.clone();
         while let Some(first) = commands.blocking_recv() {
             let batch = drain(first, &mut commands);
+            let _timed = timer.start();
             if !self.write(batch) {
                 break;
             }
         }
     }
 
-    /// Like [`Writer::run_on_thread`], but as a task whose commits take `latency` of virtual time.
-    pub async fn run_inline(
-        mut self,
-        mut commands: mpsc::Receiver<Command>,
-        latency: Arc<dyn Fn() -> Duration + Send + Sync>,
-    ) {
+    /// Like [`Writer::run_on_thread`], but as a task whose commits take virtual time.
+    pub async fn run_inline(mut self, mut commands: mpsc::Receiver<Command>, wait_for_disk: WaitForDisk) {
+        let timer = self.shared.write_timer.clone();
         while let Some(first) = commands.recv().await {
             let batch = drain(first, &mut commands);
+            let _timed = timer.start();
             if !matches!(batch.last(), Some(Command::Close(_))) {
-                tokio::time::sleep(latency()).await;
+                wait_for_disk().await;
             }
             if !self.write(batch) {
                 break;

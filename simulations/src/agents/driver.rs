@@ -8,7 +8,7 @@ use crate::long_shards::LongShards;
 use crate::network::Network;
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_MEMORY_BYTES, NODES};
+use crate::plan::AGENT_MEMORY_BYTES;
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_agent::session::{self, AgentState, End, Order};
@@ -51,6 +51,7 @@ pub(crate) struct SimAgent {
 /// Runs an agent until the simulation ends, or until the hub's record of its results diverges from its own.
 pub(crate) async fn run(mut agent: SimAgent) {
     let second_rng = agent.rng.fork();
+    let node_count = agent.cluster.node_count();
     let second =
         (agent.network.clone(), agent.number, (agent.id, agent.cpus), agent.released.clone(), agent.trace.clone());
     let is_faulty = agent.behaviour.repeats_messages();
@@ -62,7 +63,7 @@ pub(crate) async fn run(mut agent: SimAgent) {
     tokio::select! { biased;
         () = run_sessions(agent, offer) => {}
         () = changes, if is_changing => {}
-        () = open_second_sessions(second, second_rng), if is_faulty => {}
+        () = open_second_sessions(second, node_count, second_rng), if is_faulty => {}
     }
 }
 
@@ -77,10 +78,11 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let host = SimHost::new(agent, capabilities(cpus).resources(cpus));
     let on_salvage = host.on_salvage.clone();
     let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cluster, cpus, offer);
+    let node_count = state.host.agent.cluster.node_count();
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
         let rng = &mut state.host.agent.rng;
-        let node = rng.between(1, NODES);
+        let node = rng.between(1, node_count);
         let repeats = is_faulty.then(|| rng.fork());
         let mut left = false;
         if let Ok(connection) = state.while_offline(network.dial(number, node, repeats)).await {
@@ -138,11 +140,12 @@ async fn change_offer(offers: watch::Sender<Capabilities>, number: u64, released
 /// Periodically opens and drops a second session, which evicts the agent's first one.
 async fn open_second_sessions(
     (network, number, (id, cpus), released, trace): (Network, u64, (AgentId, u32), watch::Receiver<bool>, Trace),
+    node_count: u64,
     mut rng: SimRng,
 ) {
     loop {
         tokio::time::sleep(SECOND_SESSION_EVERY).await;
-        let node = rng.between(1, NODES);
+        let node = rng.between(1, node_count);
         if *released.borrow() || !rng.chance(300) {
             continue;
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
-     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--upgrade] [--durability] [--churn] [--verbose]";
+     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--liveness] [--cuts] [--wide-area] [--upgrade] [--durability] [--churn] [--verbose]";
 
 /// The number of panics on any thread. The hub survives those of its tasks, so no invariant would notice them.
 static PANIC_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -29,7 +29,8 @@ struct Arguments {
 
 fn arguments() -> Result<Arguments, String> {
     let mut parsed = Arguments {
-        seeds: 300,
+        // By default, `--cuts` runs each of its cases once.
+        seeds: if std::env::args().any(|word| word == "--cuts") { forge_simulations::cuts::case_count() } else { 300 },
         first: 1,
         twice: 50,
         threads: cpu_count(),
@@ -59,6 +60,9 @@ fn arguments() -> Result<Arguments, String> {
             }
             "--durability" => parsed.options.durability = true,
             "--hub-faults" => parsed.options.hub_faults = true,
+            "--liveness" => parsed.options.liveness = true,
+            "--cuts" => parsed.options.cuts = true,
+            "--wide-area" => parsed.options.wide_area = true,
             "--upgrade" => parsed.options.upgrade = true,
             "--plan" => parsed.plan = true,
             "--churn" => parsed.churn = true,

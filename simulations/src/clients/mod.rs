@@ -19,7 +19,7 @@ use crate::matrices::{self, Matrix};
 use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
-use crate::plan::{AGENT_CPUS_MAX, AGENT_MEMORY_BYTES, NODES, Plan};
+use crate::plan::{AGENT_CPUS_MAX, AGENT_MEMORY_BYTES, Plan};
 use crate::rest::{Access, Caller};
 use crate::rng::SimRng;
 use crate::setup::origin;
@@ -31,8 +31,8 @@ use forge_event::{
 };
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
-use forge_projections::jobs::Job;
-use forge_projections::{Command, CommandError, Committed};
+use forge_projections::jobs::{Job, JobState};
+use forge_projections::{Command, CommandError, Committed, World};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -137,6 +137,28 @@ impl Client {
         }
     }
 
+    /// Uploads a matrix, has it factored and downloads the result. That needs the disks of the leader and of a
+    /// majority.
+    ///
+    /// # Errors
+    /// If the hub rejects a request, or the job fails.
+    pub async fn run_matrix_job(mut self) -> Result<(), &'static str> {
+        let matrix = Matrix(self.rng.below(matrices::COUNT));
+        self.caller().upload(&Access::Key(ADMIN_KEY), matrix.file()).await.or(Err("an upload was rejected"))?;
+        let event = submission("blas", &matrix.spec(2), None).into();
+        let Response::Done(index) = self.send("matrix job", &event).await else { return Err("a job was rejected") };
+        let state = |world: &World| world.jobs.get(JobId::from_event(index)).map(|job| job.state);
+        loop {
+            match self.oracle.read(state) {
+                Some(JobState::Succeeded) => break,
+                Some(JobState::Failed) => return Err("a job has failed"),
+                _ => tokio::time::sleep(Duration::from_millis(100)).await,
+            }
+        }
+        self.fetch_output(matrix).await;
+        Ok(())
+    }
+
     async fn submit(&mut self, name: String, number: u64, matrix: Option<Matrix>) -> Option<AckedRequest> {
         let event = self.job(number, matrix);
         let Response::Done(index) = self.send(&name, &event).await else { return None };
@@ -226,7 +248,7 @@ impl Client {
             if tries > 1 {
                 self.trace.count_fault("client retried");
             }
-            let node = self.rng.between(1, NODES);
+            let node = self.rng.between(1, self.cluster.node_count());
             let fact = Fact { origin: Some(origin), event: event.clone() };
             match self.send_once(node, Command::Fact(fact)).await {
                 Some(Ok(committed)) => {
@@ -312,7 +334,8 @@ impl Client {
         }
     }
 
-    /// Switches between two prices that have no common divisor per millisecond, so that a charge reveals which one applied.
+    /// Switches between two prices that have no common divisor per millisecond, so that a charge reveals which one
+    /// applied.
     async fn change_prices(&mut self, name: &str) {
         let version = self.oracle.read(|world| world.ledger.prices().map_or(0, |table| table.version)) + 1;
         let mut prices = PricesChanged { version, ..forge_projections::genesis::prices(&Registry) };
@@ -329,7 +352,7 @@ impl Client {
 
     /// Reads an acknowledged job from a random node, after a barrier. Returns `None` unless the node responds with it.
     async fn read_job(&mut self, job: JobId) -> Option<Job> {
-        let node = self.rng.between(1, NODES);
+        let node = self.rng.between(1, self.cluster.node_count());
         if !self.network.send_once(Endpoint::Client(self.number), Endpoint::Node(node)).await {
             return None;
         }

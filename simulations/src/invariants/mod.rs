@@ -35,6 +35,7 @@ mod leader_is_stable;
 mod leases_exclusive_and_fenced;
 mod ledger_zero;
 mod long_shards_run_once;
+mod majority_makes_progress;
 mod no_resumed_lease_recomputed;
 mod no_success_lost;
 mod nodes_stay_up;
@@ -64,6 +65,7 @@ pub mod salvages_are_kept;
 pub mod secrets_are_provided;
 mod shortages_hold_work_back;
 mod starts_are_paced;
+mod status_is_true;
 mod stopped_tasks_are_charged;
 mod summaries_count_each_row;
 mod task_checks_stay_in_project;
@@ -145,6 +147,10 @@ pub enum Observation<'a> {
     Recovered { node: u64, term: u64 },
     /// A node stopped unexpectedly or failed to start.
     Halted { node: u64, reason: String },
+    /// Something failed to finish during lasting faults, although a majority of the nodes was sound and connected.
+    NoProgress { what: String },
+    /// A node's status was still wrong long after the faults had begun.
+    FalseStatus { what: String },
     /// Something failed to finish after the faults were over.
     Stuck { what: String },
     /// The final state of a node, and whether it votes and the leader reports it as healthy.
@@ -242,6 +248,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(imports_agree::ImportsAgree::default()),
         Box::new(nodes_stay_up::NodesStayUp),
         Box::new(every_job_ends::EveryJobEnds),
+        Box::new(majority_makes_progress::MajorityMakesProgress),
+        Box::new(status_is_true::StatusIsTrue),
     ]
 }
 

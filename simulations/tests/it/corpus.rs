@@ -1,6 +1,7 @@
 //! Runs a few seeds with all faults and all invariants.
 
-use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, cpu_count, run_on_threads, run_seed};
+use forge_simulations::cuts::{self, Case};
+use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, cpu_count, plan_of, run_on_threads, run_seed};
 
 /// Highest seed to try while waiting for rare faults to trigger.
 const SEED_MAX: u64 = 24;
@@ -69,4 +70,19 @@ fn upgrade_survives_faults_at_its_steps() {
     assert!(corpus.failures.is_empty(), "an invariant failed:\n{corpus}");
     assert_eq!(corpus.workloads.get("cluster upgraded"), Some(&2), "{corpus}");
     assert!(corpus.workloads.contains_key("lease held across an upgrade"), "the cluster was idle:\n{corpus}");
+}
+
+#[test]
+fn patterns_of_cuts_are_counted_up_to_symmetry() {
+    // These are the numbers of rooted graphs, OEIS A000666.
+    assert_eq!([3, 5].map(|node_count| cuts::patterns(node_count).len()), [6, 90]);
+}
+
+#[test]
+fn cluster_works_and_status_is_true_while_the_leaders_disk_hangs() {
+    let options = Options { cuts: true, ..Options::default() };
+    assert!(matches!(plan_of(2, options).case, Some(Case::Faults(faults)) if faults.hanging.contains_key(&1)));
+    let report = run_seed(2, options);
+    assert_eq!(report.failures, vec![], "an invariant failed");
+    assert_eq!((report.leader_changes, report.succeeded), (1, 1), "{report:?}");
 }

@@ -61,12 +61,18 @@ pub enum DialError {
     Both { udp: Box<DialError>, tunnel: Box<DialError> },
 }
 
-/// Returns advice if this side rejected the hub in the TLS handshake. Source: RFC 9001, section 4.8.
+/// Returns advice if this side rejected the hub in the TLS handshake, or the hub refused it. Source: RFC 9001, section
+/// 4.8.
 fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
     match error {
         // The codes 0x100 to 0x1ff are TLS alerts.
         quinn::ConnectionError::TransportError(error) if u64::from(error.code) >> 8 == 1 => {
             " (check that the node there belongs to the cluster that issued the agent's token)"
+        }
+        quinn::ConnectionError::ConnectionClosed(close)
+            if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED =>
+        {
+            " (the node there is running, but has no leader, no working disk or no room for more agents)"
         }
         _ => "",
     }

@@ -3,7 +3,7 @@
 use super::invite::node;
 use super::{cluster_settings, cluster_upgrade};
 use crate::session::Session;
-use crate::terminal::fail::{CONFLICT, CommandResult, Failure};
+use crate::terminal::fail::{CONFLICT, CommandResult, DEGRADED, Failure, UNAVAILABLE};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
@@ -36,9 +36,16 @@ Common tasks:
   Recover quorum   forge hub recover --help             after losing half of the nodes or more
   Back up          forge backup create DIR              while the cluster runs";
 
+const STATUS_HELP: &str = "\
+Exit codes:
+  0   Every voter is healthy and can reach the others
+  11  The cluster works, but a voter is not healthy, a link is broken, or data is damaged
+  8   The cluster has no working leader, most of its disks hang, or no node responds";
+
 #[derive(Subcommand)]
 pub enum Verb {
     /// Show the nodes, leader and quorum, or the cluster's settings
+    #[command(after_help = STATUS_HELP)]
     Status {
         /// Show a single node's view, which works without a leader
         #[arg(long)]
@@ -127,7 +134,11 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         // Without a leader, fall back to one node's view, so that the user can see which nodes are down.
         Err(failure) if failure.code() == Code::NoLeader.name() => {
             let cluster: Body<Cluster> = session.client.json(local_view()).await?;
-            output::warn(&format!("the cluster has no leader; showing the local view of {}", cluster.node));
+            let cause = match &cluster.leader {
+                Some(leader) => format!("no node that responded can reach the leader {leader}"),
+                None => "no node that responded knows of a leader".into(),
+            };
+            output::warn(&format!("{cause}; showing the local view of {}", cluster.node));
             cluster
         }
         response => response?,
@@ -145,7 +156,7 @@ async fn status(session: &Session, local: bool) -> CommandResult {
     }
     output::list(format, &cluster, &cluster.members, MEMBERS);
     if !format.is_table() {
-        return Ok(0);
+        return Ok(exit_code(&cluster));
     }
 
     for problem in cluster.rules.problem().iter().chain(&cluster.warnings) {
@@ -168,7 +179,17 @@ async fn status(session: &Session, local: bool) -> CommandResult {
             output::list(format, &cluster, &damage.lost, LOST);
         }
     }
-    Ok(0)
+    Ok(exit_code(&cluster))
+}
+
+fn exit_code(cluster: &Cluster) -> u8 {
+    if !cluster.is_available() {
+        UNAVAILABLE
+    } else if cluster.is_degraded() {
+        DEGRADED
+    } else {
+        0
+    }
 }
 
 /// Refuses to replace one of two nodes by removing it first, which the hub would take for a wish to shrink the cluster.

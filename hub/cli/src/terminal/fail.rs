@@ -23,6 +23,8 @@ pub const UNAVAILABLE: u8 = 8;
 pub const VERIFICATION: u8 = 9;
 /// A log has no fault that this build can find, but another release has to verify a part of it.
 pub const PARTLY_VERIFIED: u8 = 10;
+/// The cluster works, but one of its nodes or links needs attention.
+pub const DEGRADED: u8 = 11;
 /// A node's storage failed (`EX_IOERR` in `sysexits.h`).
 pub const STORAGE_FAILED: u8 = 74;
 /// The program of `forge run` exceeded its memory limit.

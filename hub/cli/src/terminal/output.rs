@@ -387,7 +387,8 @@ pub fn state_with_symbol(state: &str) -> String {
         "running" | "busy" | "reducing" | "verifying" => "◐",
         "failed" | "lost" | "stalled" | "degraded" | "revoked" | "removed" => "✗",
         "cancelled" | "offline" | "expired" | "closed" | "stopped" => "–",
-        "lagging" | "syncing" | "repairing" | "leaderless" | "draining" | "failing" | "incompatible" => "⚠",
+        "lagging" | "syncing" | "repairing" | "leaderless" | "disconnected" | "draining" | "failing"
+        | "incompatible" => "⚠",
         _ => "◌",
     };
     if std::env::var("TERM").is_ok_and(|term| term == "dumb") { state.into() } else { format!("{symbol} {state}") }

@@ -55,6 +55,7 @@ fn exit_codes_are_up_to_date() {
         (fail::UNAVAILABLE, "The hub is unreachable or overloaded; retry later"),
         (fail::VERIFICATION, "Verification failed: of the log, a backup or the demo"),
         (fail::PARTLY_VERIFIED, "Log verification found no fault, but another release has to verify some events"),
+        (fail::DEGRADED, "`forge cluster status`: the cluster works, but a node or a link needs attention"),
         (fail::STORAGE_FAILED, "A node's storage failed; see stderr for recovery steps"),
         (fail::OUT_OF_MEMORY, "The program of `forge run` ran out of memory"),
         (fail::TIMED_OUT, "`--timeout` expired, or the program of `forge run` exceeded its time limit"),

@@ -223,7 +223,7 @@ fn every_row_has_one_result_after_the_client_an_agent_and_the_leader_are_killed(
     until("100 tasks are done", || lab.done_count("faults") >= 100);
     assert_eq!(doomed.stop_with("-KILL"), None);
     until("200 tasks are done", || lab.done_count("faults") >= 200);
-    let leader: usize = text(&lab.home.json(&["cluster"])["leader"])[1..].parse().expect("a node's number");
+    let leader: usize = text(&lab.home.cluster_status(&["cluster"])["leader"])[1..].parse().expect("a node's number");
     assert_eq!(lab.nodes.remove(leader - 1).stop_with("-KILL"), None);
 
     lab.home.run(&["job", "wait", "faults", "--timeout", "5m"]).with(0);

@@ -43,7 +43,9 @@ impl Home {
         let key = fs::read_to_string(self.path("n1/admin.key")).expect("read the key");
         let ca = self.path("n1/ca.pem");
         let output = self.run(&[arguments, &["-o", "json", "--url", url, "--key", key.trim(), "--ca", &ca]].concat());
-        if output.code == 0 { serde_json::from_str(&output.stdout).ok() } else { None }
+        // `forge cluster status` exits with 8 or 11 if what it has printed needs attention.
+        let is_status = arguments[0] == "cluster" && output.stdout.contains("\"members\"");
+        if output.code == 0 || is_status { serde_json::from_str(&output.stdout).ok() } else { None }
     }
 
     fn admit(&self, url: &str, node: &str) {

@@ -108,12 +108,29 @@ impl Home {
             .unwrap_or_else(|e| panic!("{arguments:?} printed {:?}: {e}", output.stdout))
     }
 
+    /// Runs `forge cluster status`, and checks that its exit code agrees with what it has printed.
+    #[track_caller]
+    fn cluster_status(&self, arguments: &[&str]) -> Value {
+        let output = self.run(&[arguments, &["-o", "json"]].concat());
+        let status: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {}", output.stderr));
+        let members = status["members"].as_array().expect("a list of members");
+        let is_whole = members.iter().all(|member| member["voter"] == false || member["state"] == "healthy")
+            && status["broken_links"].as_array().is_some_and(Vec::is_empty);
+        let code = match (status["leader"].is_null(), is_whole) {
+            (true, _) => 8,
+            (false, false) => 11,
+            (false, true) => 0,
+        };
+        output.with(code);
+        status
+    }
+
     /// Repeats a command until its JSON satisfies `condition`.
     #[track_caller]
     fn wait_for(&self, arguments: &[&str], what: &str, condition: impl Fn(&Value) -> bool) {
         let started = Instant::now();
         loop {
-            let body = self.json(arguments);
+            let body = if arguments[0] == "cluster" { self.cluster_status(arguments) } else { self.json(arguments) };
             if condition(&body) {
                 return;
             }

@@ -241,3 +241,19 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 4m
         exp_samples: [{ labels: '{alertname="ForgeRulesImpaired"}', value: 1 }]
+  - name: a link is broken and a disk hangs, as reported by two nodes
+    interval: 30s
+    input_series:
+      - { series: 'forge_raft_has_leader{job="forge",instance="n1"}', values: 1x40 }
+      - { series: 'forge_link_broken{job="forge",instance="n1",node="n1",peer="n2"}', values: 0x40 }
+      - { series: 'forge_link_broken{job="forge",instance="n1",node="n2",peer="n3"}', values: 0x3 1x40 }
+      - { series: 'forge_link_broken{job="forge",instance="n2",node="n2",peer="n3"}', values: 0x3 1x40 }
+      - { series: 'forge_disk_hanging{job="forge",instance="n1",node="n1"}', values: 0x40 }
+      - { series: 'forge_disk_hanging{job="forge",instance="n1",node="n3"}', values: 0x3 1x40 }
+    promql_expr_test:
+      - { eval_time: 90s, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname, node, peer) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="ForgeLinkBroken",node="n2",peer="n3"}', value: 1 }
+          - { labels: '{alertname="ForgeDiskHanging",node="n3"}', value: 1 }

@@ -41,8 +41,28 @@ groups:
         annotations:
           summary: Node {{ $labels.peer }} is unreachable.
           action: >-
-            Check the node's logs and restart it with `forge hub start`.
+            If ForgeLinkBroken or ForgeDiskHanging names it too, follow that alert. Otherwise, check its logs and restart it with `forge hub start`.
             If its disk is lost, `forge cluster remove --replace {{ $labels.peer }}` prints a join token for a replacement.
+
+      - alert: ForgeLinkBroken
+        expr: max by (job, node, peer) (forge_link_broken) == 1
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: Nodes {{ $labels.node }} and {{ $labels.peer }} are both running, but cannot reach each other.
+          action: >-
+            Check the network and the firewalls between them, in both directions, for UDP port 7402.
+            `forge cluster status` shows how many failures the cluster still tolerates. Do not recover the cluster.
+
+      - alert: ForgeDiskHanging
+        expr: max by (job, node) (forge_disk_hanging) == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: A disk of node {{ $labels.node }} does not finish its writes.
+          action: >-
+            `forge cluster status` names the directory. Check the volume and the kernel's log on that machine.
+            The node returns by itself once the disk responds. Otherwise, run `forge cluster remove --replace {{ $labels.node }}`.
 
       - alert: ForgeNodeLagging
         expr: >-

@@ -28,7 +28,7 @@ named! {
     /// A node's health, as seen by the node that served the request.
     #[derive(ToSchema)]
     pub enum MemberState {
-        /// Caught up, with a copy of every file. Only healthy voters count towards the failure tolerance.
+        /// Caught up, with a copy of every file.
         Healthy = "healthy",
         /// Far behind, but catching up.
         Lagging = "lagging",
@@ -36,12 +36,14 @@ named! {
         Syncing = "syncing",
         /// Unable to store or read files. See the member's `files.error`.
         Degraded = "degraded",
-        /// Responding, but not storing log entries, for example because its disk is full.
+        /// Responding, but not storing log entries, for example because its disk is full or hangs.
         Stalled = "stalled",
         /// Rolled back to an earlier copy of its data. It does not vote until it has caught up.
         Repairing = "repairing",
         /// Running, but there is no leader to replicate from.
         Leaderless = "leaderless",
+        /// Running, but unable to reach the leader, which other nodes can reach.
+        Disconnected = "disconnected",
         /// Running a release with another cluster format.
         Incompatible = "incompatible",
         /// Shut down or not responding.
@@ -74,6 +76,9 @@ pub struct Member {
     pub peer_rtt_ms: std::collections::BTreeMap<String, f64>,
     /// Free bytes on the disk that holds the node's log.
     pub disk_free_bytes: Option<u64>,
+    /// The directory whose disk hangs: `data`, `log` or `blobs`. Absent if none does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hanging_disk: Option<String>,
     /// Software version; null while the node is unreachable.
     pub version: Option<String>,
     /// The cluster format of that version.
@@ -137,7 +142,8 @@ pub struct Quorum {
     pub size: u64,
     /// Number of voters that are caught up and have every file.
     pub healthy: u64,
-    /// Number of additional voters that can fail without losing the quorum or a file.
+    /// Number of additional voters that can fail without the loss of a file, such that the rest still include a
+    /// majority whose disks work and that can all reach each other.
     pub failure_tolerance: u64,
 }
 
@@ -147,6 +153,7 @@ pub struct Cluster {
     pub id: String,
     /// The node that served the request.
     pub node: String,
+    /// The leader, if it has a majority. It is set even if only other nodes than this one can reach it.
     pub leader: Option<String>,
     /// The Raft term.
     pub term: u64,
@@ -156,6 +163,10 @@ pub struct Cluster {
     pub applied: u64,
     pub members: Vec<Member>,
     pub quorum: Quorum,
+    /// The pairs of running nodes that cannot reach each other.
+    #[serde(default)]
+    #[schema(example = json!([["n2", "n3"]]))]
+    pub broken_links: Vec<Vec<String>>,
     /// Whether a membership change is in progress.
     pub changing: bool,
     /// Whether this node is missing part of the log's history.
@@ -167,6 +178,22 @@ pub struct Cluster {
     /// Damage on the node that served the request; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<Damage>,
+}
+
+impl Cluster {
+    /// Returns whether the cluster works: it has a leader that accepts writes, and most voters' disks respond.
+    pub fn is_available(&self) -> bool {
+        let can_store = |member: &&Member| member.voter && member.hanging_disk.is_none();
+        let has_disks = self.members.iter().filter(can_store).count() as u64 >= self.quorum.size;
+        self.leader.is_some() && self.rules.state != RulesState::Halted && has_disks
+    }
+
+    /// Returns whether a voter is not healthy, a link is broken, or data is damaged or lost.
+    pub fn is_degraded(&self) -> bool {
+        let has_unhealthy_voter =
+            self.members.iter().any(|member| member.voter && member.state != MemberState::Healthy);
+        has_unhealthy_voter || !self.broken_links.is_empty() || self.damage.is_some()
+    }
 }
 
 named! {

@@ -165,7 +165,7 @@ codes! {
         "This is a bug or a failure in the hub. Search the node's log for the request ID. The request may have been applied, so retry it with the same `Idempotency-Key`."
         "internal error; search the node's log for the request ID";
     NoLeader "no_leader" 503 yes "No leader"
-        "An election is in progress, or a majority of the nodes is down. Nothing was applied. Retry on any node."
+        "An election is in progress, a majority of the nodes is down, or this node cannot reach the leader. In the last case, `leader` names it. Nothing was applied. Retry, preferably on another node."
         "the cluster has no leader; try again";
     ReplicaBehind "replica_behind" 503 yes "Replica behind"
         "This node has not yet reached the index in `Forge-Min-Index`. Retry, or try another node."
@@ -174,7 +174,7 @@ codes! {
         "The node is draining its connections. Nothing was applied. Try another node."
         "node n2 is draining";
     StorageDegraded "storage_degraded" 503 yes "Storage degraded"
-        "The node's disk is full or failing, or the node is repairing a damaged file. Nothing was applied. Try again or use another node; `forge cluster status` shows the cause."
+        "The node's disk is full, failing or hanging, or the node is repairing a damaged file. Nothing was applied. Try again or use another node; `forge cluster status` shows the cause."
         "node n2 is low on disk space";
     BlobStoreUnavailable "blob_store_unavailable" 503 yes "Blob store unavailable"
         "The object store is unreachable or denies access to this node or, in a cluster without an object store, a node that may have the blob is unreachable. See the node's log for the cause. Nothing was applied. An interrupted upload can be resumed from the offset that a HEAD request returns."

@@ -16,6 +16,7 @@ pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
 use crate::blocking::spawn_blocking;
+use crate::disks::Disks;
 use forge_event::{DurationMs, EffectFailure, ProjectId, UserId};
 use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
 use queue::{EXPRESS_BYTES, Queue};
@@ -116,6 +117,7 @@ pub struct Budget {
     memory: WorkMemory,
     crashes: Arc<Crashes>,
     scans: Arc<Semaphore>,
+    disks: Arc<Disks>,
 }
 
 impl Budget {
@@ -126,12 +128,18 @@ impl Budget {
             memory,
             crashes: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            disks: Arc::default(),
         }
     }
 
     /// Adds the record of the work that was running when this node crashed.
     pub fn with_crashes(self, crashes: Crashes) -> Budget {
         Budget { crashes: crashes.into(), ..self }
+    }
+
+    /// Adds the timers of the disks. Time for which a disk hangs then does not count towards any time limit.
+    pub fn with_disks(self, disks: Arc<Disks>) -> Budget {
+        Budget { disks, ..self }
     }
 
     /// Returns the record of the work that was running when this node crashed.
@@ -230,7 +238,7 @@ impl Budget {
             let outcome_or_shortfall = tokio::select! {
                 biased;
                 finished = spawn_blocking(attempt) => finished.map_err(|_| WorkError::Panicked)?,
-                () = run_out_of_time(&is_waiting) => return Err(WorkError::TimedOut),
+                () = run_out_of_time(&is_waiting, &self.disks) => return Err(WorkError::TimedOut),
             };
             let bytes_max = self.queue.bytes_max();
             match outcome_or_shortfall {
@@ -246,11 +254,11 @@ impl Budget {
 
 /// Resolves once work has run for [`RUN_TIMEOUT`]. It counts one-second sleeps instead of reading a clock, so a
 /// suspension of the whole process counts as only one second.
-async fn run_out_of_time(is_waiting: &AtomicBool) {
+async fn run_out_of_time(is_waiting: &AtomicBool, disks: &Disks) {
     let mut seconds = 0;
     while seconds < RUN_TIMEOUT.as_secs() {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        if !is_waiting.load(Ordering::Relaxed) {
+        if !is_waiting.load(Ordering::Relaxed) && !disks.slowest().hangs() {
             seconds += 1;
         }
     }

@@ -146,3 +146,16 @@ async fn abandoned_work_stops_and_frees_its_memory() {
     drop(endless);
     assert!(budget.queue.admit(lane(2, Class::Check), SHARED_BYTES).await.is_some());
 }
+
+#[tokio::test(start_paused = true)]
+async fn time_for_which_a_disk_hangs_does_not_count() {
+    let disks = Disks::default();
+    let is_waiting = AtomicBool::new(false);
+    let mut timed_out = pin!(run_out_of_time(&is_waiting, &disks));
+    let probe = disks.probe(crate::disks::Directory::Blobs);
+    let write = probe.start();
+    assert!(tokio::time::timeout(10 * RUN_TIMEOUT, &mut timed_out).await.is_err());
+    drop(write);
+    drop(probe.start());
+    assert!(tokio::time::timeout(RUN_TIMEOUT, timed_out).await.is_ok());
+}

@@ -5,7 +5,7 @@
 
 use super::peers::Peers;
 use super::voters;
-use crate::handle::Hub;
+use crate::handle::{Fitness, Hub};
 use crate::telemetry::metrics::Metrics;
 use forge_event::{EventIndex, Head, NodeId, NodeLost, SegmentArchived};
 use forge_log::{Health, Log, PeerStatus, Status};
@@ -36,7 +36,8 @@ pub async fn run(peers: Peers, metrics: Arc<Metrics>, snapshot_entries: Option<N
         maintain(&peers, &metrics, snapshot_entries),
         super::storage_faults::run(&peers),
         super::idle_jobs::run(&peers),
-        peers.poll_nodes()
+        peers.poll_nodes(),
+        peers.poll_reports()
     );
 }
 
@@ -69,7 +70,8 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
         update_metrics(hub, metrics, &mut counted_head);
         report_segments(hub, &status).await;
         snapshot_and_purge(hub, &status, snapshot_entries).await;
-        if hub.is_leader() {
+        // A leader that has withdrawn would blame the others for its own silence.
+        if hub.is_leader() && hub.fitness() != Fitness::Withdrawn {
             log_silent_nodes(peers, &status, &mut silent_nodes);
             log_stalled_nodes(&status, &mut stalled_nodes);
             report_lost_nodes(hub, &status).await;

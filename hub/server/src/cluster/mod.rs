@@ -1,6 +1,7 @@
 //! Cluster membership and node-to-node communication.
 
 pub(crate) mod directory;
+pub(crate) mod fitness;
 pub mod genesis;
 pub mod health;
 mod idle_jobs;
@@ -11,6 +12,7 @@ pub mod peers;
 pub(crate) mod rebalance;
 pub(crate) mod removal;
 mod storage_faults;
+pub mod topology;
 pub mod upgrade;
 pub(crate) mod voters;
 pub mod worker_groups;

@@ -50,7 +50,9 @@ pub(super) async fn run(peers: &Peers) {
     let mut last_healthy_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let own_fault = fault_of(&peers.node_info());
+        // A leader whose disk hangs is still here only if no other node would do better.
+        let hang = if hub.disks().slowest().hangs() { Some(StorageFault::DiskFailing) } else { None };
+        let own_fault = fault_of(&peers.node_info()).max(hang);
         if own_fault.is_none() {
             last_healthy_at = Instant::now();
         }
@@ -58,7 +60,11 @@ pub(super) async fn run(peers: &Peers) {
             continue;
         }
         let status = hub.log().status();
-        let is_healthy = |node| peers.info_of(node).is_some_and(|node| fault_of(&node).is_none());
+        let topology = peers.topology();
+        let is_healthy = |node| {
+            let hangs = topology.report(node).is_some_and(|report| report.slowest_disk.hangs());
+            !hangs && peers.info_of(node).is_some_and(|node| fault_of(&node).is_none())
+        };
         let should_hand_over = own_fault == Some(StorageFault::LogFull) || last_healthy_at.elapsed() > HAND_OVER_AFTER;
         if should_hand_over && let Some(next) = voters::successor(&status, is_healthy) {
             match hub.log().transfer(next).await {

@@ -1,8 +1,8 @@
 //! Upgrades to the next cluster format.
 //!
-//! [`check`] changes nothing. Committing the [`barrier`] is the only step that the cluster takes together. From then on,
-//! each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive. A node whose program
-//! cannot be replaced while it runs, as in a container, waits at the barrier until its operator replaces it.
+//! [`check`] changes nothing. Committing the [`barrier`] is the only step that the cluster takes together. From then
+//! on, each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive. A node whose
+//! program cannot be replaced while it runs, as in a container, waits at the barrier until its operator replaces it.
 
 pub use super::installed::{Installed, Trial, as_target};
 pub use forge_event::Version;
@@ -207,14 +207,14 @@ fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
 /// Returns an obstacle for each voter that is not healthy, and for a membership change in progress.
 async fn unhealthy_voters(peers: &Peers) -> Vec<String> {
     peers.refresh().await;
-    let leader_view = peers.current_member_statuses().await.unwrap_or_default();
-    let status = peers.hub.log().status();
+    let health = peers.health(peers.current_member_statuses().await.unwrap_or_default());
+    let status = &health.status;
     let mut obstacles = Vec::new();
     if status.changing {
         obstacles.push("a membership change is in progress; try again when it has finished".to_owned());
     }
     for voter in status.members.iter().filter(|member| member.voter) {
-        let state = peers.state_of(voter.node, &leader_view, &status);
+        let state = health.state_of(voter.node);
         if state != MemberState::Healthy {
             obstacles.push(format!("{} is {}; try again when it is healthy", voter.node, state.name()));
         }

@@ -125,10 +125,10 @@ mod tests {
     }
 
     #[test]
-    fn voter_that_responds_but_stores_nothing_does_not_count() {
-        assert_eq!(status("1 2 3").failure_tolerance(), Some(1));
-        assert_eq!(status("1 2 3s").failure_tolerance(), Some(0));
-        assert_eq!(status("1 2 3 4 5- 6r").failure_tolerance(), Some(1));
+    fn voter_that_responds_but_stores_nothing_is_stalled() {
+        let status = status("1 2 3s 4-");
+        let health = Vec::from_iter(status.members.iter().map(|member| status.health(member)));
+        assert_eq!(health, [Health::Healthy, Health::Healthy, Health::Stalled, Health::Lost]);
     }
 
     #[test]

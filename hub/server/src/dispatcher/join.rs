@@ -47,7 +47,7 @@ pub(super) async fn join<C: Connection>(
     connection: &C,
     key: &[u8; 32],
 ) -> Result<Joined<C>, CloseCode> {
-    if hub.is_stalled() {
+    if hub.refuses_agents() {
         return Err(CloseCode::Unavailable);
     }
     let agent = agent_of_key(hub, key).await?;

@@ -253,12 +253,12 @@ pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     }
 }
 
-/// Closes all sessions while this node is stalled, so that their agents move to other nodes.
+/// Closes all sessions while this node cannot serve them, so that their agents move to other nodes.
 pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
     loop {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
-        if hub.is_stalled() {
-            // A session that tries to resynchronise on a stalled node closes itself.
+        if hub.refuses_agents() {
+            // A session that tries to resynchronise on such a node closes itself.
             sessions.notify_all(|| SessionEvent::Resync);
         }
     }

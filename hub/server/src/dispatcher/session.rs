@@ -400,7 +400,7 @@ impl<'a, C: Connection> Session<'a, C> {
 
     /// Reloads the live leases from the state, or closes the session if it is no longer the agent's current one.
     fn resync(&mut self) {
-        if self.hub.is_stalled() {
+        if self.hub.refuses_agents() {
             return self.end(CloseCode::Unavailable);
         }
         let session = (self.agent, self.epoch);

@@ -16,6 +16,7 @@ pub use rules_health::{HaltFlag, rules_health};
 pub use samples::{SAMPLE_PAGE_MAX, SampleSource};
 
 use crate::clock::Clock;
+use crate::disks::Disks;
 use crate::retired::RetiredJobs;
 use committed::{CommittedWorld, Voided};
 use forge_event::{Digest, EventIndex, JobId, NodeId, Term};
@@ -41,8 +42,21 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Time between the checks of [`Hub::eventually`].
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time between the checks of [`Hub::until_stalled`].
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Rate limit for [`Hub::barrier_for_unknown_key`].
 const UNKNOWN_KEYS_PER_SECOND: NonZeroU32 = NonZeroU32::new(100).expect("nonzero");
+
+/// Whether a node can do its share of the work. [`cluster`](crate::cluster) decides that.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Fitness {
+    #[default]
+    Fit,
+    /// The node cannot reach a majority of the voters, so it cannot replicate the files that it receives.
+    CutOff,
+    /// The node's disk hangs, so it has withdrawn from the cluster.
+    Withdrawn,
+}
 
 /// A handle to the replicated state machine. Cheap to clone.
 ///
@@ -64,6 +78,8 @@ struct Inner {
     halt: HaltFlag,
     progress: ProgressTable,
     blob_health: watch::Sender<BlobHealth>,
+    disks: Arc<Disks>,
+    fitness: watch::Sender<Fitness>,
     unknown_keys: DefaultDirectRateLimiter,
 }
 
@@ -86,6 +102,7 @@ impl Hub {
         let leader_health = LeaderHealth::default();
         let progress = ProgressTable::default();
         let unknown_keys = RateLimiter::direct(Quota::per_second(UNKNOWN_KEYS_PER_SECOND));
+        let disks = Arc::new(Disks::new(log.write_timer()));
         Hub(Arc::new(Inner {
             node,
             log,
@@ -98,6 +115,8 @@ impl Hub {
             halt: HaltFlag::default(),
             progress,
             blob_health: watch::Sender::default(),
+            disks,
+            fitness: watch::Sender::default(),
             unknown_keys,
         }))
     }
@@ -309,8 +328,46 @@ impl Hub {
     }
 
     /// Returns whether this node has stopped following the log, while others may be going on.
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.0.leader_health.is_stalled() && self.read(|world| world.cluster.members().nth(1).is_some())
+    fn is_stalled(&self) -> bool {
+        let has_peers = || self.read(|world| world.cluster.members().nth(1).is_some());
+        self.fitness() == Fitness::Withdrawn || (self.0.leader_health.is_stalled() && has_peers())
+    }
+
+    /// Resolves once this node has stopped following the log. A client that is waiting for new events should then ask
+    /// another node.
+    pub(crate) async fn until_stalled(&self) {
+        loop {
+            tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+            if self.is_stalled() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether agents should use another node, because this one could not record their results.
+    pub(crate) fn refuses_agents(&self) -> bool {
+        self.fitness() != Fitness::Fit || self.is_stalled()
+    }
+
+    /// Returns whether this node can do its share of the work.
+    pub fn fitness(&self) -> Fitness {
+        *self.0.fitness.borrow()
+    }
+
+    pub(crate) fn set_fitness(&self, fitness: Fitness) {
+        self.0.log.set_withdrawn(fitness == Fitness::Withdrawn);
+        self.0.fitness.send_replace(fitness);
+    }
+
+    /// Resolves once this node has withdrawn from the cluster.
+    pub(crate) async fn until_withdrawn(&self) {
+        // The sender lives as long as `self`, so this cannot fail.
+        let _ = self.0.fitness.subscribe().wait_for(|fitness| *fitness == Fitness::Withdrawn).await;
+    }
+
+    /// Returns the timers of this node's disks.
+    pub fn disks(&self) -> &Arc<Disks> {
+        &self.0.disks
     }
 
     pub(crate) fn leader_health(&self) -> &LeaderHealth {

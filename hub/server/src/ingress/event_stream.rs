@@ -246,7 +246,8 @@ impl EventStream {
         permits.push(rest.concurrency.acquire_at_node()?);
         rest.metrics.sse_clients.inc();
         let mut stream = EventStream {
-            // Subscribe before reading history. Batches committed in between arrive twice, and the cursor drops the duplicate.
+            // Subscribe before reading history. Batches committed in between arrive twice, and the cursor drops the
+            // duplicate.
             live: rest.hub.subscribe(),
             rest: rest.clone(),
             filter,
@@ -321,15 +322,17 @@ impl EventStream {
         }
     }
 
-    /// Processes one batch, unless the node shuts down or the caller's key expires first.
+    /// Processes one batch, unless the node shuts down or stops following the log, or the caller's key expires first.
     async fn step_or_end(&mut self) {
         let shutdown = self.rest.shutdown.clone();
         let expired = tokio::time::sleep_until(self.expires_at);
+        let hub = self.rest.hub.clone();
         tokio::select! {
             biased;
             () = shutdown.cancelled() => self.say_bye(),
             () = expired => self.say_bye(),
             () = self.step() => {}
+            () = hub.until_stalled() => self.say_bye(),
         }
     }
 

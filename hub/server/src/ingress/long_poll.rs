@@ -54,11 +54,13 @@ impl LongPoll {
         format!("wait={}", self.timeout.0 / 1000)
     }
 
-    /// Waits until `done` holds for this node's state. Returns `false` on timeout or shutdown.
+    /// Waits until `done` holds for this node's state. Returns `false` on timeout or shutdown, or if the node stops
+    /// following the log.
     pub async fn until(&self, request: &ApiRequest, mut done: impl FnMut(&World) -> bool) -> bool {
         let started = Instant::now();
         let deadline = request.deadline.min(started + Duration::from_millis(self.timeout.0));
         let mut applied = request.hub().applied();
+        let mut stalled = std::pin::pin!(request.hub().until_stalled());
         loop {
             applied.borrow_and_update();
             if request.hub().read(&mut done) {
@@ -73,6 +75,7 @@ impl LongPoll {
             tokio::select! {
                 biased;
                 () = request.rest.shutdown.cancelled() => return false,
+                () = &mut stalled => return false,
                 () = tokio::time::sleep_until(deadline) => return false,
                 changed = applied.changed() => if changed.is_err() { return false },
             }

@@ -203,7 +203,14 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
             error.into_response()
         }
         Ok(permit) => {
-            let response = with_deadline(next.run(request), deadline + DEADLINE_GRACE, &method, &id).await;
+            let is_blob_transfer = kind == RequestKind::Transfer && path.starts_with("/v1/blobs");
+            let response = tokio::select! { biased;
+                response = with_deadline(next.run(request), deadline + DEADLINE_GRACE, &method, &id) => response,
+                // A transfer may take hours, so its deadline would not free its client from a disk that hangs.
+                () = rest.hub.until_withdrawn(), if is_blob_transfer => {
+                    ApiError::from(rest.hanging_disk_problem()).into_response()
+                }
+            };
             drop(permit);
             response
         }
@@ -215,6 +222,11 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
         client_version::explain(problem, client, &rest);
     }
     let caller = caller.state();
+    if caller.key.is_some()
+        && let Some(problem) = response.extensions_mut().get_mut::<Problem>()
+    {
+        rest.explain_missing_leader(problem);
+    }
     let code = response.extensions().get::<Problem>().map(|p| p.code);
     if code == Some(Code::RateLimited) {
         tokio::time::sleep(RATE_LIMITED_DELAY).await;
@@ -249,7 +261,12 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
 }
 
 /// Sheds load before any of the request body is read. `is_surplus` says that the connection exceeds a limit.
-fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Result<OwnedSemaphorePermit, ApiError> {
+fn admit(
+    rest: &RestState,
+    uri: &Uri,
+    kind: RequestKind,
+    is_surplus: bool,
+) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
     if is_surplus {
         return Err(Problem::new(Code::Overloaded, "this node has reached its connection limit; try again").into());
     }
@@ -260,13 +277,15 @@ fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Re
         return Err(Problem { status, ..Problem::new(Code::InvalidRequest, detail) }.into());
     }
     let limit = match kind {
+        // Probes take no time. If a flood of requests made them fail, a load balancer would send it to the next node.
+        _ if matches!(uri.path(), "/livez" | "/readyz") => return Ok(None),
         RequestKind::Short => &rest.requests,
-        RequestKind::LongPoll => return rest.concurrency.acquire_at_node(),
+        RequestKind::LongPoll => return rest.concurrency.acquire_at_node().map(Some),
         RequestKind::Transfer if uri.query().is_some_and(|query| query.contains("sig=")) => &rest.signed_transfers,
         RequestKind::Transfer => &rest.transfers,
     };
     let full = |_| Problem::new(Code::Overloaded, "this node is handling too many requests; try again");
-    Ok(limit.clone().try_acquire_owned().map_err(full)?)
+    Ok(Some(limit.clone().try_acquire_owned().map_err(full)?))
 }
 
 /// Runs a handler, and turns a panic or a missed deadline into a problem response.

@@ -10,7 +10,7 @@ use super::response::{self, ApiError};
 use super::state::RestState;
 use super::trace_context::traceparent;
 use super::view::View;
-use crate::handle::Hub;
+use crate::handle::{Fitness, Hub};
 use crate::records::FoundJob;
 use crate::requester::{APPLY_TIMEOUT, Requester};
 use crate::submission::Submitter;
@@ -101,6 +101,10 @@ impl FromRequestParts<RestState> for ApiRequest {
         let target = segments.iter().flatten().find(|(name, _)| *name == "id").map(|(_, id)| id.to_owned());
         let unlisted = || Problem::new(Code::Forbidden, "no permission covers this operation");
         let permission = operation.and_then(|operation| operation.permission).ok_or_else(unlisted)?;
+        // A node whose disk hangs still describes the cluster, so that an operator can find out what is wrong.
+        if rest.hub.fitness() == Fitness::Withdrawn && permission != Permission::ObserveCluster {
+            return Err(rest.hanging_disk_problem().into());
+        }
         let parameters = query::read(&parts.uri, operation)?;
         let mut request = ApiRequest {
             rest: rest.clone(),

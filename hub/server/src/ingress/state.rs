@@ -11,7 +11,7 @@ use super::tls::RestCa;
 use super::upload_queues::UploadQueues;
 use crate::budget::Budget;
 use crate::cluster::peers::Peers;
-use crate::handle::Hub;
+use crate::handle::{Fitness, Hub};
 use crate::records::history::History;
 use crate::storage::backup::BackupSource;
 use crate::storage::blobs::BlobStore;
@@ -19,6 +19,7 @@ use crate::storage::past::PastStates;
 use crate::telemetry::activity::Activity;
 use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
+use forge_api::{Code, Problem};
 use forge_dashboard::LoginLinks;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use std::num::NonZeroU32;
@@ -80,6 +81,28 @@ impl Services {
         let scheme = if self.serves_tls { "https" } else { "http" };
         self.hub
             .read(|world| world.cluster.members().map(|(_, n)| format!("{scheme}://{}", n.addresses.rest)).collect())
+    }
+
+    /// Returns the response of a node that has withdrawn from the cluster.
+    pub fn hanging_disk_problem(&self) -> Problem {
+        Problem::new(Code::StorageDegraded, format!("the disk of {} hangs; use another node", self.hub.node()))
+    }
+
+    /// Corrects a problem which says that there is no leader, if other nodes report one.
+    pub fn explain_missing_leader(&self, problem: &mut Problem) {
+        if problem.code != Code::NoLeader || self.hub.working_leader().is_some() {
+            return;
+        }
+        let node = self.hub.node();
+        let topology = self.peers.topology();
+        let Some(leader) = topology.leader().filter(|leader| *leader != node) else { return };
+        let cause = if self.hub.fitness() == Fitness::Withdrawn {
+            format!("the disk of {node} hangs")
+        } else {
+            topology.describe_disconnection(node, leader)
+        };
+        problem.detail = format!("{cause}; use another node");
+        problem.more.insert("leader".into(), leader.to_string().into());
     }
 }
 

@@ -25,6 +25,9 @@ pub async fn open(
     let upgrade = upgrade.map_err(|_| {
         Problem::new(Code::InvalidRequest, "expected a WebSocket request; a reverse proxy must pass `Upgrade` on")
     })?;
+    if rest.hub.refuses_agents() {
+        return Err(Problem::new(Code::NoLeader, "this node cannot serve agents at present; use another node").into());
+    }
     let upgrade = upgrade.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
     let upgrade =
         upgrade.read_buffer_size(BUFFER_BYTES).write_buffer_size(BUFFER_BYTES).max_write_buffer_size(4 * BUFFER_BYTES);

@@ -2,12 +2,13 @@
 
 use crate::budget::{Budget, Crashes, WorkMemory};
 use crate::clock::Clock;
+use crate::cluster::fitness::{self, FileStorage};
 use crate::cluster::maintenance;
 use crate::cluster::peers::{self, Peers};
 use crate::cluster::upgrade::Installed;
 use crate::dispatcher::{Dispatcher, RestAccess};
-use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
+use crate::handle::{Fitness, Hub};
 use crate::planner::Planner;
 use crate::sequencer;
 use crate::storage::blobs::{BlobDir, BlobStore, Bucket};
@@ -97,8 +98,9 @@ pub fn start(parts: CoreParts) -> Core {
     };
     tasks.spawn(sequencer::run(sequencer_inputs));
 
+    let file_storage = if resources.bucket.is_some() { FileStorage::ObjectStore } else { FileStorage::Nodes };
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
-    let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes);
+    let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes).with_disks(hub.disks().clone());
     let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);
     let peers = Peers::new(hub.clone(), transport, resources.log_dir).with_installed(resources.installed);
     let sessions = dispatcher.sessions().clone();
@@ -106,6 +108,7 @@ pub fn start(parts: CoreParts) -> Core {
     let sessions = dispatcher.sessions().clone();
     let redial = move |count, joined_by| sessions.redial(count, joined_by);
     tasks.spawn(run_until(stop.clone(), crate::cluster::rebalance::run(peers.clone(), redial)));
+    tasks.spawn(run_until(stop.clone(), fitness::run(peers.clone(), file_storage)));
     let planner = Planner::new(hub.clone(), blobs.clone(), budget.clone());
     let planner_runtime = resources.planner_runtime.unwrap_or_else(Handle::current);
     tasks.spawn_on(run_until(stop.clone(), planner.run()), &planner_runtime);
@@ -142,6 +145,8 @@ async fn serve_links(peers: Peers, mut inbox: Inbox, joining: mpsc::Sender<Incom
                     (LinkKind::Forward, Peer::Member(from)) => {
                         links.spawn(peers::serve(peers.clone(), from, incoming.link));
                     }
+                    // Refuse at once, so that the peer does not wait for this node's disk.
+                    (LinkKind::Blob | LinkKind::LargeBlob, _) if peers.hub().fitness() == Fitness::Withdrawn => {}
                     // If the queue is full, the link is dropped and the peer retries here or elsewhere.
                     (LinkKind::Blob | LinkKind::LargeBlob, Peer::Member(_)) => drop(blobs.try_send(incoming)),
                     (LinkKind::Join, _) => drop(joining.try_send(incoming)),

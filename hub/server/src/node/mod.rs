@@ -30,6 +30,7 @@ use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Refusal;
 use crate::cluster::upgrade::{self, Installed};
 use crate::cluster::{maintenance, removal};
+use crate::disks::Directory;
 use crate::dispatcher::{AgentListener, RestAccess, Tunnels};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
@@ -181,6 +182,12 @@ impl Node {
             open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, joiners, blob_links } = started;
+        let directories = [
+            (Directory::Data, dir.to_owned()),
+            (Directory::Log, dir.join(LOG_DIR)),
+            (Directory::Blobs, dir.join(blobs::DIR)),
+        ];
+        hub.disks().start_probes(directories, &stop).map_err(NodeError::Thread)?;
         tasks.spawn(os_limits::keep_blocking_thread(stop.clone()));
         tasks.spawn_on(os_limits::keep_blocking_thread(stop.clone()), &sessions.handle);
 

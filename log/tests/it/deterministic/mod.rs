@@ -89,7 +89,9 @@ async fn start_with(
         public_key: None,
         disk: Disk::Backend(Arc::new(disk)),
         files,
-        executor: Executor::Inline { commit_latency: Arc::new(|| Duration::from_millis(1)) },
+        executor: Executor::Inline {
+            wait_for_disk: Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(1)))),
+        },
         on_fsync: None,
         reserve_bytes,
         segment_events: 32,

@@ -56,7 +56,8 @@ async fn leader_repairs_a_rolled_back_follower() {
     let third = copy.start(3, &switch).await;
     sleep(SETTLE).await;
     assert_eq!(third.machine.counted().head, first.machine.counted().head);
-    assert_eq!(first.log.status().failure_tolerance(), Some(1));
+    let status = first.log.status();
+    assert!(status.members.iter().all(|member| status.health(member) == forge_log::Health::Healthy), "{status:?}");
     first.log.shutdown().await;
     second.log.read_barrier(SETTLE).await.expect("the repaired node votes again");
 }

@@ -143,6 +143,7 @@ fn cluster_alerts(cluster: &Cluster) -> Vec<Alert> {
             MemberState::Repairing => ("error", "Node rolled back", "does not vote until it has caught up"),
             MemberState::Lagging => ("warn", "Node lagging", "is catching up with the log"),
             MemberState::Syncing => ("warn", "Node syncing", "is still checking or copying files"),
+            MemberState::Disconnected => ("warn", "Node disconnected", "cannot reach the leader"),
             MemberState::Leaderless => ("warn", "Node without a leader", "has no leader to replicate from"),
             MemberState::Unknown => ("warn", "Node state unknown", "has not reported its state"),
             MemberState::Healthy => continue,

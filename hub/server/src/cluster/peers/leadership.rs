@@ -98,7 +98,7 @@ impl Peers {
 
     /// Returns the leader's view of the members, or `None` if no leader has reported one recently.
     pub fn member_statuses(&self) -> Option<Vec<MemberStatus>> {
-        self.member_statuses_as_leader().or_else(|| self.statuses.members())
+        self.member_statuses_as_leader().or_else(|| self.statuses.members_seen_by(self.hub.leader()?))
     }
 
     /// Like [`Peers::member_statuses`], but asks the leader now.

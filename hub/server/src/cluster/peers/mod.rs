@@ -4,6 +4,7 @@ mod agents;
 mod announce;
 mod forward;
 mod leadership;
+mod reports;
 mod request;
 mod serve;
 mod statuses;
@@ -39,6 +40,7 @@ pub struct Peers {
     pub(super) hub: Hub,
     transport: Arc<dyn Transport>,
     statuses: Arc<PeerStatuses>,
+    reports: Arc<reports::Reports>,
     agents: Arc<agents::AgentRequests>,
     run: RunId,
     /// The log's directory, or `None` for simulated nodes and exported logs.
@@ -55,6 +57,7 @@ impl Peers {
             hub,
             transport,
             statuses: Arc::default(),
+            reports: Arc::default(),
             agents: agents::AgentRequests::without_agents(),
             run,
             log_dir,
@@ -65,6 +68,11 @@ impl Peers {
     /// Lets the node take part in upgrades.
     pub(crate) fn with_installed(self, installed: Option<Arc<dyn Installed>>) -> Peers {
         Peers { installed, ..self }
+    }
+
+    /// Returns the node whose peers these are.
+    pub fn hub(&self) -> &Hub {
+        &self.hub
     }
 
     /// Returns the transport that opens links to other nodes.
@@ -88,6 +96,12 @@ impl Peers {
 
     /// Returns this node's version, condition and wall-clock time.
     pub fn node_info(&self) -> NodeInfo {
+        let disk_free_bytes = self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok());
+        NodeInfo { disk_free_bytes, ..self.node_info_from_memory() }
+    }
+
+    /// Like [`Peers::node_info`], but without the free space, so that it needs no disk.
+    fn node_info_from_memory(&self) -> NodeInfo {
         let status = self.hub.log().status();
         NodeInfo {
             run: self.run,
@@ -100,7 +114,7 @@ impl Peers {
                 Condition::Damaged(damage) | Condition::Unrepaired(damage) => Some(damage),
             },
             version: forge_event::RELEASE.into(),
-            disk_free_bytes: self.log_dir.clone().and_then(|dir| RealFiles::new(dir).free_bytes().ok()),
+            disk_free_bytes: None,
             wall: self.hub.clock().uncorrected(),
             kept_alive: self.statuses.kept_alive(),
             round_trips: self.statuses.round_trips(),

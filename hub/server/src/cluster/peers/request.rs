@@ -2,6 +2,7 @@
 
 use super::{Announcement, Peers, REQUEST, RunId, Verdict};
 use crate::clock::Clock;
+use crate::cluster::topology::Report;
 use crate::handle::BlobHealth;
 use bytes::Bytes;
 use forge_api::running::AttemptProgress;
@@ -43,6 +44,8 @@ pub enum PeerRequest {
     Samples { after: Option<LeaseId> },
     /// Asks agents that are connected to the node to end a group's idle workers.
     RetireWorkers(Vec<AgentId>, WorkerGroup),
+    /// Asks for the node's report on itself, and those that it has from others.
+    Reports,
 }
 
 /// The response to the [`PeerRequest`] variant of the same name.
@@ -60,6 +63,7 @@ pub enum PeerResponse {
     Samples(Vec<TaskSample>),
     /// Whether all of the agents have confirmed.
     RetireWorkers(bool),
+    Reports(Vec<Report>),
 }
 
 /// The leader's view of a member. Only the leader exchanges heartbeats with every member.
@@ -223,6 +227,7 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
         Ok(PeerRequest::RetireWorkers(agents, group)) => {
             PeerResponse::RetireWorkers(peers.agents.retire_workers(agents, group).await)
         }
+        Ok(PeerRequest::Reports) => PeerResponse::Reports(peers.topology().reports().cloned().collect()),
         Err(_) => return,
     };
     if let Ok(frame) = postcard::to_stdvec(&reply) {

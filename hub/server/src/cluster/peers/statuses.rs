@@ -4,7 +4,7 @@ use super::request::{
     MemberStatus, NodeStatus, PeerRequest, PeerResponse, RESPONSE_TIMEOUT, request, request_node_info,
 };
 use super::{Peers, RunId};
-use crate::handle::{Hub, SAMPLE_PAGE_MAX, SampleSource};
+use crate::handle::{SAMPLE_PAGE_MAX, SampleSource};
 use forge_event::{JobId, NodeId};
 use forge_projections::World;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -32,12 +32,19 @@ pub struct PeerStatuses(Mutex<State>);
 struct State {
     since: Option<Instant>,
     nodes: BTreeMap<NodeId, NodeStatus>,
-    /// The leader's most recent view of the members, and when it was received.
-    members: Option<(Instant, Vec<MemberStatus>)>,
+    leader_view: Option<LeaderView>,
     /// Processes that have announced their shutdown, including this one.
     stopped: BTreeMap<NodeId, RunId>,
     /// When the clients of open jobs last sent this node a keepalive.
     keepalives: BTreeMap<JobId, Instant>,
+}
+
+/// What a leader has last said about the members.
+#[derive(Debug)]
+struct LeaderView {
+    leader: NodeId,
+    received_at: Instant,
+    members: Vec<MemberStatus>,
 }
 
 impl PeerStatuses {
@@ -62,10 +69,13 @@ impl PeerStatuses {
         self.state().since.is_some_and(|since| since.elapsed() > STATUS_AGE_MAX)
     }
 
-    /// Returns the leader's view of the members unless it has expired.
-    pub fn members(&self) -> Option<Vec<MemberStatus>> {
-        let members = self.state().members.clone();
-        members.filter(|(at, _)| at.elapsed() <= STATUS_AGE_MAX).map(|(_, members)| members)
+    /// Returns `leader`'s view of the members unless it has expired. A former leader's view is of no use: that node may
+    /// have lost its office because it could not reach the others, and would report them as lost.
+    pub fn members_seen_by(&self, leader: NodeId) -> Option<Vec<MemberStatus>> {
+        let state = self.state();
+        let view = state.leader_view.as_ref()?;
+        let is_current = view.leader == leader && view.received_at.elapsed() <= STATUS_AGE_MAX;
+        is_current.then(|| view.members.clone())
     }
 
     /// Returns whether a node has announced its shutdown and not been started again.
@@ -115,12 +125,19 @@ impl Peers {
         }
     }
 
-    /// Asks the other nodes for their status now, and records each response as it arrives.
-    pub async fn refresh(&self) {
-        let Peers { hub, transport, statuses, .. } = self;
+    /// Returns the other nodes that the state or Raft lists as members.
+    pub(super) fn other_nodes(&self) -> BTreeSet<NodeId> {
+        let hub = &self.hub;
         let mut nodes: BTreeSet<NodeId> = hub.read(|world| world.cluster.members().map(|(node, _)| node).collect());
         nodes.extend(hub.log().status().members.iter().map(|member| member.node));
         nodes.remove(&hub.node());
+        nodes
+    }
+
+    /// Asks the other nodes for their status now, and records each response as it arrives.
+    pub async fn refresh(&self) {
+        let Peers { hub, transport, statuses, .. } = self;
+        let nodes = self.other_nodes();
         statuses.state().nodes.retain(|node, _| nodes.contains(node));
         let requests = nodes.into_iter().map(async |node| {
             if let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, request_node_info(transport, hub.clock(), node)).await {
@@ -133,12 +150,7 @@ impl Peers {
     /// Polls the leader, and the progress on the other nodes. Never returns.
     pub async fn poll(self) {
         self.statuses.state().since = Some(Instant::now());
-        tokio::join!(
-            poll_members(&self),
-            poll_progress(&self),
-            poll_samples(&self),
-            poll_leader(&self.hub, &self.statuses)
-        );
+        tokio::join!(poll_members(&self), poll_progress(&self), poll_samples(&self), poll_leader(&self));
     }
 }
 
@@ -149,7 +161,7 @@ async fn poll_members(Peers { hub, transport, statuses, .. }: &Peers) {
             && let Ok(Ok((PeerResponse::Members(Some(members)), _))) =
                 timeout(RESPONSE_TIMEOUT, request(transport, leader, PeerRequest::Members)).await
         {
-            statuses.state().members = Some((Instant::now(), members));
+            statuses.state().leader_view = Some(LeaderView { leader, received_at: Instant::now(), members });
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -212,7 +224,8 @@ fn has_leases(world: &World) -> bool {
 
 /// Probes the leader with read barriers. Raft's own state is not enough: a follower remembers its last leader, and a
 /// partitioned leader believes it is still in charge.
-async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
+async fn poll_leader(peers: &Peers) {
+    let Peers { hub, statuses, .. } = peers;
     hub.leader_health().start_monitoring();
     let mut last_leader: Option<NodeId> = None;
     let mut lost_at: Option<Instant> = None;
@@ -232,10 +245,13 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
         {
             // Warn once per outage, but not while this node is starting, stopping or superseded.
             lost_at = Some(Instant::now());
-            warn!(
-                last = %name(last_leader),
-                "no leader with a quorum, writes are blocked; check that most nodes are running and can reach each other"
-            );
+            match peers.topology().leader().filter(|leader| *leader != hub.node()) {
+                Some(leader) => warn!(%leader, "this node cannot follow the leader, but others can"),
+                None => warn!(
+                    last = %name(last_leader),
+                    "no leader with a quorum, writes are blocked; check that most nodes are running and can reach each other"
+                ),
+            }
         }
         sleep(LEADER_POLL_INTERVAL).await;
     }
@@ -243,4 +259,18 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
 
 fn name(node: Option<NodeId>) -> String {
     node.map_or_else(|| "none".into(), |node| node.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn view_of_a_former_leader_is_not_used() {
+        let statuses = PeerStatuses::default();
+        let view = LeaderView { leader: NodeId(1), received_at: Instant::now(), members: Vec::new() };
+        statuses.state().leader_view = Some(view);
+        assert!(statuses.members_seen_by(NodeId(1)).is_some());
+        assert!(statuses.members_seen_by(NodeId(2)).is_none());
+    }
 }

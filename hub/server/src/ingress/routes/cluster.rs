@@ -1,8 +1,8 @@
 //! Cluster status, membership and leadership.
 
 use crate::bodies;
-use crate::cluster::health::member_state;
-use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
+use crate::cluster::health::{ClusterHealth, member_state};
+use crate::cluster::peers::{NodeInfo, TransferError, request_node_info};
 use crate::cluster::{upgrade, voters};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -23,7 +23,7 @@ use forge_log::{Health, Status};
 use forge_projections::World;
 use forge_projections::cluster::{CONFIRMATION_TIME, Node};
 use forge_protocol::token::TokenKind;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -46,8 +46,9 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         (Some(_), None) => peers.current_member_statuses().await,
         (Some(_), recent) => recent,
     };
-    let _ = tokio::time::timeout(REFRESH_TIMEOUT, peers.refresh()).await;
-    view.fixed().respond(|world| Ok(cluster(&request, world, leader_view.as_deref().unwrap_or_default())))
+    let _ = tokio::time::timeout(REFRESH_TIMEOUT, join(peers.refresh(), peers.refresh_reports())).await;
+    let health = peers.health(leader_view.unwrap_or_default());
+    view.fixed().respond(|world| Ok(cluster(&request, world, &health)))
 }
 
 /// Returns totals over all projects: the fleet by region and provider, unfinished work, credits and recent incidents.
@@ -60,12 +61,13 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     view.respond(|world| Ok(bodies::cluster_summary(world, now)))
 }
 
-/// Describes the cluster as this node sees it. `seen` is the leader's view of the members, if it is available.
-fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluster {
+/// Describes the cluster as this node sees it.
+fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> Cluster {
     let hub = request.hub();
-    let status = hub.log().status();
-    let leader = hub.working_leader();
-    let view = View { rest: &request.rest, seen, status: &status, leader };
+    let status = &health.status;
+    let leader = health.leader;
+    let view = View { rest: &request.rest, health };
+    let names_of_ends = |[a, b]: [NodeId; 2]| vec![a.to_string(), b.to_string()];
     // A removed node stays listed while the cluster needs its vote or its files, because it is not yet safe to stop.
     let is_needed = |id| status.members.iter().any(|m| m.node == id);
     let listed = world.cluster.nodes().filter(|(id, node)| !node.removed || is_needed(*id));
@@ -80,24 +82,26 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
         committed: world.head.events,
         applied: world.head.events,
         members,
-        quorum: request.rest.peers.quorum(seen, &status),
+        quorum: health.quorum(),
+        broken_links: health.topology.broken_links().into_iter().map(names_of_ends).collect(),
         changing: status.changing,
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
         rules: crate::handle::rules_health(world, hub.clock().now(), is_halted),
-        warnings: warnings(&request.rest, world),
-        damage: damage(&request.rest, world, &status),
+        warnings: warnings(&request.rest, world, health),
+        damage: damage(&request.rest, world, status),
     }
 }
 
 /// Returns the operator's warnings, such as outages, a filling disk or an unfinished upgrade.
-fn warnings(rest: &RestState, world: &World) -> Vec<String> {
-    let mut warnings = bodies::outages(world);
+fn warnings(rest: &RestState, world: &World, health: &ClusterHealth<'_>) -> Vec<String> {
+    let mut warnings = health.warnings();
+    warnings.extend(bodies::outages(world));
     warnings.extend(rest.peers.disk_warning());
-    if rest.hub.log().status().voters().len() == 2 {
+    if health.status.voters().len() == 2 {
         let without_leader = "The two nodes need each other: start the other one or, if it is lost for good, recover \
                               the cluster from this one, as the manual describes under \"Loss of quorum\"";
-        warnings.push(if rest.hub.working_leader().is_some() { TWO_NODES_WARNING } else { without_leader }.into());
+        warnings.push(if health.leader.is_some() { TWO_NODES_WARNING } else { without_leader }.into());
     }
     for (node, _) in world.cluster.members() {
         for peer in rest.peers.info_of(node).into_iter().flat_map(|info| info.stalled_peers) {
@@ -137,20 +141,16 @@ fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
 /// What this node knows about the members.
 struct View<'v> {
     rest: &'v RestState,
-
-    /// The leader's view of the members.
-    seen: &'v [MemberStatus],
-    status: &'v Status,
-    leader: Option<NodeId>,
+    health: &'v ClusterHealth<'v>,
 }
 
 impl View<'_> {
     /// Describes a node, from the leader's view of it and from its own latest report.
     fn member(&self, id: NodeId, node: &Node) -> Member {
-        let is_this_node = self.status.node == id;
-        let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
-        let seen_by_leader = self.seen.iter().find(|m| m.node == id);
-        let role = if self.leader == Some(id) {
+        let is_this_node = self.health.status.node == id;
+        let voter = self.health.status.members.iter().any(|m| m.node == id && m.voter);
+        let seen_by_leader = self.health.leader_view.iter().find(|m| m.node == id);
+        let role = if self.health.leader == Some(id) {
             MemberRole::Leader
         } else if node.removed {
             MemberRole::Leaving
@@ -161,9 +161,10 @@ impl View<'_> {
         };
         let peer = if is_this_node { None } else { self.rest.peers.statuses().of(id) };
         let info = self.rest.peers.info_of(id);
-        let state = self.rest.peers.state_of(id, self.seen, self.status);
+        let state = self.health.state_of(id);
         let info = info.as_ref();
         let incompatible = self.rest.peers.incompatible_version(id);
+        let slowest_disk = self.health.topology.report(id).map(|report| report.slowest_disk);
         let round_trips = info.into_iter().flat_map(|info| &info.round_trips);
         Member {
             id: id.to_string(),
@@ -171,12 +172,13 @@ impl View<'_> {
             role,
             voter,
             state,
-            last_log: if is_this_node { self.status.last_log } else { seen_by_leader.and_then(|m| m.matched) },
+            last_log: if is_this_node { self.health.status.last_log } else { seen_by_leader.and_then(|m| m.matched) },
             lag: seen_by_leader.and_then(|m| m.lag),
             last_contact_ms: seen_by_leader.and_then(|m| m.heard_ms),
             rtt_ms: peer.as_ref().map(|peer_status| peer_status.rtt.as_micros() as f64 / 1000.0),
             peer_rtt_ms: round_trips.map(|(to, rtt)| (to.to_string(), rtt.as_micros() as f64 / 1000.0)).collect(),
             disk_free_bytes: info.and_then(|info| info.disk_free_bytes),
+            hanging_disk: slowest_disk.filter(|disk| disk.hangs()).map(|disk| disk.directory.name().into()),
             version: incompatible.map(|version| version.release.to_string()).or(info.map(|info| info.version.clone())),
             cluster_format: incompatible.map(|version| version.format).or(info.map(|_| self.rest.hub.format())),
             agents: node.addresses.agents.clone(),
@@ -305,9 +307,9 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
 
 /// Switches the cluster to the next format.
 ///
-/// Each node first has the program that is now installed at its own path import a copy of its state. If all checks pass,
-/// writes pause, and the nodes restart with that program. With a `target`, they wait to be replaced instead. The request
-/// can safely be repeated.
+/// Each node first has the program that is now installed at its own path import a copy of its state. If all checks
+/// pass, writes pause, and the nodes restart with that program. With a `target`, they wait to be replaced instead. The
+/// request can safely be repeated.
 #[utoipa::path(post, path = "/v1/cluster/upgrade", operation_id = "upgradeCluster", tag = "cluster",
     request_body = UpgradeRequest, responses((status = 200, body = Upgrade)),
     security(("key" = ["operate-cluster"])))]

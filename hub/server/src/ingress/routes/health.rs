@@ -1,9 +1,11 @@
 //! Health probes, metrics and version. None of them requires an API key, but a key unlocks additional metrics.
 
+use crate::handle::Fitness;
 use crate::ingress::query;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::state::RestState;
+use crate::telemetry::metrics::Connectivity;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
@@ -22,8 +24,8 @@ pub async fn livez() -> Response {
 
 /// Reports whether the node is ready to serve requests.
 ///
-/// A node is ready if it knows the leader, has caught up, can write to its disk and is neither halted by a bug
-/// nor shutting down.
+/// A node is ready if it can reach the leader and a majority of the voters, has caught up, can write to its disks, and
+/// is neither halted by a bug nor shutting down.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
     params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),
         ("role" = Option<String>, Query, description = "Report ready only on the leader")),
@@ -38,8 +40,9 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let has_room = !status.storage_degraded || hub.is_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),
+        ("majority", hub.fitness() != Fitness::CutOff),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
-        ("storage", has_room && hub.blob_health().error.is_none()),
+        ("storage", has_room && hub.blob_health().error.is_none() && !hub.disks().slowest().hangs()),
         ("not_halted", !hub.is_halted()),
         ("not_draining", !rest.shutdown.is_cancelled()),
     ];
@@ -64,8 +67,26 @@ pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResu
         // Reject a key with insufficient scope rather than silently omitting metrics.
         ApiRequest::from_request_parts(&mut parts, &rest).await?;
     }
-    let text = if has_key { rest.metrics.render(&rest.hub).await } else { rest.metrics.render_public(&rest.hub).await };
+    let text = if has_key {
+        rest.metrics.render(&rest.hub, connectivity(&rest)).await
+    } else {
+        rest.metrics.render_public(&rest.hub, || connectivity(&rest)).await
+    };
     Ok(response::with_type(StatusCode::OK, "application/openmetrics-text; version=1.0.0; charset=utf-8", text))
+}
+
+/// Returns what this node knows about the links and disks of the cluster.
+fn connectivity(rest: &RestState) -> Connectivity {
+    let health = rest.peers.health(rest.peers.member_statuses().unwrap_or_default());
+    let broken_links = health.topology.broken_links();
+    let nodes = Vec::from_iter(health.topology.reports().map(|report| report.node));
+    let pairs = nodes.iter().flat_map(|a| nodes.iter().filter(move |b| a < b).map(move |b| [*a, *b]));
+    let is_working_leader = rest.hub.working_leader() == Some(rest.hub.node());
+    Connectivity {
+        is_link_broken: pairs.map(|ends| (ends, broken_links.contains(&ends))).collect(),
+        is_disk_hanging: health.topology.reports().map(|report| (report.node, report.slowest_disk.hangs())).collect(),
+        failure_tolerance: if is_working_leader { Some(health.quorum().failure_tolerance) } else { None },
+    }
 }
 
 /// Returns the node's release, cluster format and rules version.

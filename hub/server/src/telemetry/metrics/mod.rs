@@ -13,6 +13,7 @@ use crate::handle::Hub;
 use bytes::Bytes;
 use cluster::ClusterReadings;
 use events::EventCounters;
+pub use node::Connectivity;
 use node::NodeState;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
@@ -246,18 +247,19 @@ impl Metrics {
     }
 
     /// Renders all metrics.
-    pub async fn render(&self, hub: &Hub) -> Bytes {
+    pub async fn render(&self, hub: &Hub, connectivity: Connectivity) -> Bytes {
         let cluster = self.cluster.read(hub).await;
-        self.text(NodeState::of(hub, self.data_dir.as_deref()).readings(), Some(cluster)).into()
+        self.text(NodeState::of(hub, connectivity, self.data_dir.as_deref()).readings(), Some(cluster)).into()
     }
 
     /// Renders the metrics that need no API key. The result is cached for a second, so a flood of requests is cheap.
-    pub async fn render_public(&self, hub: &Hub) -> Bytes {
+    pub async fn render_public(&self, hub: &Hub, connectivity: impl FnOnce() -> Connectivity) -> Bytes {
         let mut last = self.public_text.lock().await;
         match &*last {
             Some((rendered_at, text)) if rendered_at.elapsed() < PUBLIC_TEXT_AGE_MAX => text.clone(),
             _ => {
-                let text = Bytes::from(self.text(NodeState::of(hub, self.data_dir.as_deref()).readings(), None));
+                let node = NodeState::of(hub, connectivity(), self.data_dir.as_deref());
+                let text = Bytes::from(self.text(node.readings(), None));
                 *last = Some((Instant::now(), text.clone()));
                 text
             }

@@ -4,16 +4,25 @@ use super::readings::Readings;
 use crate::handle::BlobHealth;
 use crate::handle::Hub;
 use forge_api::cluster::RulesState;
-use forge_event::Digest;
+use forge_event::{Digest, NodeId};
 use forge_log::Status;
 use forge_projections::RULES_VERSION;
 use std::path::Path;
+
+/// What a node knows about the links and disks of all running nodes.
+pub struct Connectivity {
+    pub is_link_broken: Vec<([NodeId; 2], bool)>,
+    pub is_disk_hanging: Vec<(NodeId, bool)>,
+    /// `None` except on a leader that has a majority.
+    pub failure_tolerance: Option<u64>,
+}
 
 /// The inputs of the node gauges.
 pub(super) struct NodeState<'a> {
     pub cluster: Digest,
     pub status: Status,
     pub has_leader: bool,
+    pub connectivity: Connectivity,
     pub rules: RulesState,
     pub blobs: BlobHealth,
     pub has_damaged_records: bool,
@@ -24,7 +33,7 @@ pub(super) struct NodeState<'a> {
 
 impl<'a> NodeState<'a> {
     /// Samples a node's state. `dir` selects the disk whose usage is reported.
-    pub fn of(hub: &Hub, dir: Option<&'a Path>) -> NodeState<'a> {
+    pub fn of(hub: &Hub, connectivity: Connectivity, dir: Option<&'a Path>) -> NodeState<'a> {
         NodeState {
             cluster: hub.cluster(),
             status: hub.log().status(),
@@ -32,6 +41,7 @@ impl<'a> NodeState<'a> {
             has_damaged_records: hub.retired().is_damaged(),
             rules: hub.rules_health().state,
             has_leader: hub.working_leader().is_some(),
+            connectivity,
             applied: hub.read(|world| world.head.events),
             dir,
         }
@@ -49,6 +59,7 @@ impl<'a> NodeState<'a> {
         let states = RulesState::ALL.map(|state| ([state.to_string()], f64::from(state == self.rules)));
         all.add_by("forge_rules_state", help, ["state"], states);
         self.add_log(&mut all);
+        self.add_connectivity(&mut all);
         self.add_files(&mut all);
         if let Some((free, used)) = self.dir.and_then(disk) {
             all.add("forge_disk_free_bytes", "Free space on the disk that holds the data directory", free);
@@ -58,6 +69,20 @@ impl<'a> NodeState<'a> {
             all.add("process_resident_memory_bytes", "Resident memory of the process", bytes);
         }
         all
+    }
+
+    /// Adds the gauges for the links and disks of all nodes. Every node reports them, because the one with the fault
+    /// may be unable to.
+    fn add_connectivity(&self, all: &mut Readings) {
+        let Connectivity { is_link_broken, is_disk_hanging, failure_tolerance } = &self.connectivity;
+        let links = is_link_broken.iter().map(|(ends, is)| (ends.map(|node| node.to_string()), f64::from(*is)));
+        all.add_by("forge_link_broken", "1 if two running nodes cannot reach each other", ["node", "peer"], links);
+        let disks = is_disk_hanging.iter().map(|(node, is)| ([node.to_string()], f64::from(*is)));
+        all.add_by("forge_disk_hanging", "1 if a write to one of a node's disks takes 8 s or more", ["node"], disks);
+        if let Some(voters) = failure_tolerance {
+            let help = "Number of further voters that can fail, given the state of all links and disks. Leader only";
+            all.add("forge_raft_failure_tolerance", help, *voters as f64);
+        }
     }
 
     /// Adds the gauges for this node's blobs and job records.
@@ -97,10 +122,6 @@ impl<'a> NodeState<'a> {
         }
         let help = "Time for which a peer has responded without storing the entries that it lacks. Leader only";
         all.add_by("forge_raft_peer_stalled_seconds", help, ["peer"], stalled);
-        if let Some(voters) = status.failure_tolerance() {
-            let help = "Number of further voters that can fail, counting only those that are replicating. Leader only";
-            all.add("forge_raft_failure_tolerance", help, voters as f64);
-        }
         let help = "1 if this node was rolled back and does not vote until it has caught up";
         all.add("forge_raft_repairing", help, flag(status.repairing));
 

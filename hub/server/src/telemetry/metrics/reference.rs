@@ -3,7 +3,7 @@
 
 use super::Metrics;
 use super::cluster::Counts;
-use super::node::NodeState;
+use super::node::{Connectivity, NodeState};
 use forge_event::{Digest, NodeId};
 use forge_log::{PeerStatus, Role, RoleState, Status};
 use forge_projections::{Adapters, World};
@@ -48,6 +48,11 @@ fn sample(with_cluster: bool) -> String {
             damaged: Vec::new(),
         },
         has_leader: true,
+        connectivity: Connectivity {
+            is_link_broken: vec![([NodeId(1), NodeId(2)], false)],
+            is_disk_hanging: vec![(NodeId(1), false)],
+            failure_tolerance: Some(0),
+        },
         applied: 20,
         dir: Some(Path::new(".")),
     };

@@ -62,7 +62,7 @@ impl BlobDir {
     pub fn probe(&self) -> io::Result<()> {
         let mut blob = self.create()?;
         blob.file.write_all(b"probe")?;
-        if self.is_synced {
+        if self.simulated_sync.is_none() {
             blob.file.sync_all()?;
         }
         fs::read(&blob.temp_file.0).map(drop)

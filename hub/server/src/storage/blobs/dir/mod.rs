@@ -50,7 +50,17 @@ pub struct BlobDir {
     durable_folders: Mutex<BTreeSet<PathBuf>>,
     change_count: AtomicU64,
     scrub_count: AtomicU64,
-    is_synced: bool,
+    /// Replaces syncing in simulations.
+    simulated_sync: Option<SimulatedSync>,
+}
+
+/// Blocks for as long as a simulated disk takes to store a file.
+struct SimulatedSync(Box<dyn Fn() + Send + Sync>);
+
+impl std::fmt::Debug for SimulatedSync {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SimulatedSync")
+    }
 }
 
 /// Why an upload could not be written to the blob directory.
@@ -86,15 +96,15 @@ impl BlobDir {
             durable_folders: Mutex::default(),
             change_count: AtomicU64::default(),
             scrub_count: AtomicU64::default(),
-            is_synced: true,
+            simulated_sync: None,
         };
         dir.upload_dir()?;
         Ok(dir)
     }
 
-    /// Stops syncing new files, for simulations.
-    pub fn unsynced(self) -> BlobDir {
-        BlobDir { is_synced: false, ..self }
+    /// Calls `wait` instead of syncing each new file, for simulations.
+    pub fn simulated(self, wait: impl Fn() + Send + Sync + 'static) -> BlobDir {
+        BlobDir { simulated_sync: Some(SimulatedSync(Box::new(wait))), ..self }
     }
 
     /// Returns a number that grows after a file has been added or removed.
@@ -257,7 +267,7 @@ impl BlobDir {
         }
         durable_folders.remove(folder);
         fs::create_dir_all(folder)?;
-        if self.is_synced {
+        if self.simulated_sync.is_none() {
             sync_folder(&self.root)?;
         }
         durable_folders.insert(folder.to_owned());
@@ -270,13 +280,14 @@ impl BlobDir {
         let _pin = self.pin(*digest);
         let to = self.path(digest);
         let parent = to.parent().expect("blob paths have a parent");
-        if self.is_synced {
-            file.sync_all()?;
+        match &self.simulated_sync {
+            Some(SimulatedSync(wait)) => wait(),
+            None => file.sync_all()?,
         }
         self.create_folder(parent)?;
         fs::rename(from, &to)?;
         self.note_change();
-        if self.is_synced {
+        if self.simulated_sync.is_none() {
             sync_folder(parent)?;
         }
         self.save_index(index);
