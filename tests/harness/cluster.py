@@ -209,6 +209,12 @@ class Cluster(contextlib.ExitStack):
         self.respawn(name)
         self._wait_until_ready(name)
 
+    def restart_with(self, name, options):
+        """Like `resume`, with more options, given as a list."""
+        command, variables = self._commands[name]
+        self._commands[name] = ([*command, *options], variables)
+        self.resume(name)
+
     def stop(self, name):
         """Shut a process down cleanly."""
         self.processes[name].terminate()

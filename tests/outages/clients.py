@@ -55,6 +55,12 @@ def run_executor(hub):
     assert values[2][1] == hashlib.sha256(argument).digest(), values
 
 
+def run_call(hub):
+    """One call ends during the fault."""
+    values = hub.options(regions="a2", **OPTIONS).map(call, ["python"], ["struck"])
+    assert [name for name, _ in values] == ["python"], values
+
+
 def run_download(hub):
     """The output of a map is being saved."""
     runner = hub.options(outputs="download.txt", name="download", regions="a1", **OPTIONS)
@@ -63,5 +69,5 @@ def run_download(hub):
 
 
 if __name__ == "__main__":
-    clients = {"map": run_map, "executor": run_executor, "download": run_download}
+    clients = {"map": run_map, "executor": run_executor, "download": run_download, "call": run_call}
     clients[sys.argv[1]](forge_hub.Client())

@@ -43,6 +43,14 @@ def cut_off(cluster, node):
 
 
 @contextmanager
+def link_cut(cluster, one, other):
+    """Drop the packets between two nodes, in both directions."""
+    ends = [cluster.address(one), cluster.address(other)]
+    with _firewall([f"INPUT --source {source} --destination {to} -j DROP" for source, to in (ends, ends[::-1])]):
+        yield
+
+
+@contextmanager
 def _firewall(rules):
     for rule in rules:
         system(f"iptables -w --append {rule}")
@@ -77,6 +85,22 @@ def disk_full(node, name="filler"):
                 raise
     yield
     filler.unlink()
+
+
+@contextmanager
+def disk_hanging(node):
+    marker = Path(f"shim/node/{node}.hang")
+    marker.touch()
+    yield
+    marker.unlink()
+
+
+@contextmanager
+def disks_slow(seconds):
+    """Make every sync on every node take this long."""
+    os.symlink(str(seconds), "shim/node/sync")
+    yield
+    os.unlink("shim/node/sync")
 
 
 def step_clocks(seconds):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import agents
 import faults
+import lasting
 import replication
 import store
 from faults import OUTAGE_SECONDS
@@ -179,7 +180,16 @@ FAULTS = {
     "clock-forward": partial(Cell.step_clocks, seconds=CLOCK_STEP_SECONDS),
     "clock-back": partial(Cell.step_clocks, seconds=-CLOCK_STEP_SECONDS),
 }
-CELLS = [f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3)] + ["replication:3", "agents:1"]
+#: The cells that have a workload of their own. The slowest comes first.
+SCENARIOS = {
+    "slow-disks:3": lasting.slow_all_disks,
+    "hung-disk:3": lasting.hang_leaders_disk,
+    "cut-link:3": lasting.cut_links,
+    "balancer:3": lasting.cut_link_behind_balancer,
+    "replication:3": replication.strike_each_node,
+    "agents:1": agents.lose_most,
+}
+CELLS = [*SCENARIOS, *(f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3))]
 
 
 def run_cells(cells, job_count):
@@ -200,7 +210,7 @@ def run_cells(cells, job_count):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    kinds = [*FAULTS, "replication", "agents"]
+    kinds = [*FAULTS, *(cell.partition(":")[0] for cell in SCENARIOS)]
     parser.add_argument("names", nargs="*", metavar="FAULT[:NODES]", help=f"{', '.join(kinds)} (default: all)")
     parser.add_argument("--jobs", type=int, default=3, help="how many cells run at once (default: 3)")
     arguments = parser.parse_args()
@@ -208,10 +218,8 @@ def main():
     if unknown := names.difference(kinds, CELLS):
         parser.error(f"unknown cells: {', '.join(unknown)}")
     cells = [cell for cell in CELLS if cell in names or cell.partition(":")[0] in names]
-    if cells == ["replication:3"]:
-        run(cells[0], replication.strike_each_node, IsolatedCluster)
-    elif cells == ["agents:1"]:
-        run(cells[0], agents.lose_most, IsolatedCluster)
+    if len(cells) == 1 and cells[0] in SCENARIOS:
+        run(cells[0], SCENARIOS[cells[0]], IsolatedCluster)
     elif len(cells) == 1:
         fault, node_count = cells[0].split(":")
         run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)), IsolatedCluster)

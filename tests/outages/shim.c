@@ -1,10 +1,12 @@
-// A preloaded library that steps a process's wall clock, and holds up chosen reads and writes of files.
+// A preloaded library that steps a process's wall clock, and holds up chosen reads, writes and syncs of files.
 //
 // $OUTAGE_SHIM is a folder with:
 //   clock          a symbolic link whose target is the clock's offset in seconds
 //   read/MARKER    while this file exists, opening a file whose first page contains MARKER does not return
 //   write/MARKER   the same for a write whose data contains MARKER
 //   NAME/MARKER    like write/MARKER, but only in the process whose $OUTAGE_NAME is NAME
+//   sync           a symbolic link whose target is the number of seconds that every sync takes
+//   NAME.hang      while this file exists, no write to a file and no sync returns in the process with that name
 // A thread that is held up says so by making the file non-empty.
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -58,7 +60,41 @@ int open64(const char *path, int flags, ...) {
     return file;
 }
 
+// The standard streams are exempt, because they go to the test's own disk.
+static void hold_while_hanging(int file) {
+    struct stat status;
+    const char *name = getenv("OUTAGE_NAME");
+    if (!name || file <= STDERR_FILENO || fstat(file, &status) != 0) return;
+    if (!S_ISREG(status.st_mode) && !S_ISDIR(status.st_mode)) return;
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/%s.hang", folder(), name);
+    while (access(path, F_OK) == 0) usleep(POLL_US);
+}
+
+// Returns the number that is the target of a symbolic link in the folder, or 0.
+static long setting(const char *name) {
+    int saved_errno = errno;
+    char path[PATH_MAX];
+    char target[32] = {0};
+    snprintf(path, sizeof path, "%s/%s", folder(), name);
+    long value = readlink(path, target, sizeof target - 1) > 0 ? atol(target) : 0;
+    errno = saved_errno;
+    return value;
+}
+
+static int delayed_sync(long call, int file) {
+    hold_while_hanging(file);
+    long seconds = setting("sync");
+    if (seconds > 0) sleep(seconds);
+    return syscall(call, file);
+}
+
+int fsync(int file) { return delayed_sync(SYS_fsync, file); }
+
+int fdatasync(int file) { return delayed_sync(SYS_fdatasync, file); }
+
 static void hold_write(int file, const void *data, size_t size) {
+    hold_while_hanging(file);
     hold("write", file, data, size);
     const char *name = getenv("OUTAGE_NAME");
     if (name) hold(name, file, data, size);
@@ -76,12 +112,6 @@ ssize_t pwrite64(int file, const void *data, size_t size, off64_t offset) {
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int code = syscall(SYS_clock_gettime, clock, time);
-    if (code != 0 || clock != CLOCK_REALTIME) return code;
-    int saved_errno = errno;
-    char path[PATH_MAX];
-    char offset[32] = {0};
-    snprintf(path, sizeof path, "%s/clock", folder());
-    if (readlink(path, offset, sizeof offset - 1) > 0) time->tv_sec += atol(offset);
-    errno = saved_errno;
-    return 0;
+    if (code == 0 && clock == CLOCK_REALTIME) time->tv_sec += setting("clock");
+    return code;
 }
