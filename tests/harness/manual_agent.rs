@@ -6,7 +6,9 @@ use forge_agent::{AgentConfig, Fleet, Identity, Registry, Stored};
 use forge_event::{AgentId, Capabilities, CommandConsent, Digest, LeaseId, signing};
 use forge_protocol::{ALPN_AGENT, AgentToHub, Assembler, Assign, Greeting, Hello, HubToAgent, Signature, frame};
 use quinn::{Connection, RecvStream, SendStream};
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Mutex;
 
 /// An agent session controlled by a test.
 pub struct ManualAgent {
@@ -16,6 +18,9 @@ pub struct ManualAgent {
     key: Identity,
     /// The number of signed results and the head of their hash chain.
     chain: (u64, [u8; 32]),
+    cluster: Digest,
+    /// The digest of each assignment that the agent has received.
+    questions: Mutex<BTreeMap<LeaseId, Digest>>,
     /// Kept open because the hub terminates the session when this stream closes.
     _control: RecvStream,
 }
@@ -23,8 +28,8 @@ pub struct ManualAgent {
 /// An assigned shard and its stream.
 pub struct Attempt {
     pub assign: Assign,
-    /// The digest of the job's spec, which the hub does not send to the agents of release 0.2.
-    pub spec: Option<Digest>,
+    /// The digest of the assignment, which the agent signs together with its result.
+    question: Digest,
     send: SendStream,
     recv: RecvStream,
     assembler: Assembler,
@@ -72,13 +77,14 @@ impl ManualAgent {
         let first = next(&mut recv, &mut Assembler::new()).await;
         assert!(matches!(first, HubToAgent::Welcome(_)), "{first:?}");
         let chain = (stored.position, stored.chain);
-        ManualAgent { connection, control: send, agent: stored.agent, key, chain, _control: recv }
+        ManualAgent { connection, control: send, agent: stored.agent, key, chain, cluster: stored.cluster, questions: Mutex::default(), _control: recv }
     }
 
     /// Signs the hash chain up to and including an acknowledged result.
     pub async fn sign(&mut self, lease: LeaseId, digest: &Digest) {
         let (upto, before) = self.chain;
-        self.chain = (upto + 1, signing::extend(&before, lease, digest, None));
+        let question = self.questions.lock().expect("no test has panicked")[&lease];
+        self.chain = (upto + 1, signing::extend(&before, lease, digest, Some(question)));
         let (upto, head) = self.chain;
         let signature = self.key.sign(&signing::message(self.agent, upto, &head));
         let message = AgentToHub::SignResults(Signature { upto, head, signature });
@@ -102,24 +108,28 @@ impl ManualAgent {
         let (send, mut recv) = opened.expect("the session is up");
         let mut assembler = Assembler::new();
         let (assign, spec) = match next(&mut recv, &mut assembler).await {
-            HubToAgent::Question { assign, spec } => (assign, Some(spec)),
-            HubToAgent::Assign(assign) => (assign, None),
+            HubToAgent::Question { assign, spec } => (assign, spec),
             other => panic!("expected an assignment, got {other:?}"),
         };
-        Attempt { assign, spec, send, recv, assembler }
+        let question = assign.question(self.cluster, spec);
+        self.questions.lock().expect("no test has panicked").insert(assign.lease, question);
+        Attempt { assign, question, send, recv, assembler }
     }
 }
 
 impl Attempt {
-    /// Computes the shard and returns the result's digest and the encoded message. Like those of release 0.2, it names
-    /// no question.
+    /// Computes the shard and returns the result's digest and the encoded message.
     pub fn result(&self) -> (Digest, Vec<u8>) {
         let Assign { kind, adapter_version, payload, .. } = &self.assign;
         let registry = Registry::standard();
         let executor = registry.find(kind, *adapter_version).expect("a built-in kind");
         let bytes = executor.run(payload, &mut Bare).expect("the shard succeeds");
-        let digest = Digest::of(&bytes);
-        (digest, frame::encode(&AgentToHub::Result { digest, bytes }))
+        (Digest::of(&bytes), self.answer(bytes))
+    }
+
+    /// Returns the encoded message that delivers these bytes as the result.
+    pub fn answer(&self, bytes: Vec<u8>) -> Vec<u8> {
+        frame::encode(&AgentToHub::Answer { question: self.question, bytes, attachment: Vec::new() })
     }
 
     pub async fn write(&mut self, bytes: &[u8]) {

@@ -137,7 +137,7 @@ async fn signatures_expose_a_changed_question_and_a_receipt_exposes_the_rest() {
 }
 
 #[tokio::test]
-async fn answer_to_another_question_is_not_recorded_and_one_without_any_is_counted() {
+async fn answer_to_another_question_is_not_recorded() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
     let token = cluster.agent_token(&cluster.provider().await).await;
@@ -158,5 +158,5 @@ async fn answer_to_another_question_is_not_recorded_and_one_without_any_is_count
     agent.sign(lease, &digest).await;
     job.result(&client).await;
     let report = audit(&cluster.export(&client).await, None);
-    assert_eq!((report.fault, report.signatures, report.untied_signatures), (None, 1, 1));
+    assert_eq!((report.fault, report.signatures, report.untied_signatures), (None, 1, 0));
 }

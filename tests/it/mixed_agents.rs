@@ -18,7 +18,6 @@ async fn agent_of_the_previous_format_completes_a_job() {
     let job = Job::submit(&client, null_job(1, 0)).await;
 
     let mut attempt = agent.attempt().await;
-    assert_eq!(attempt.spec, None, "the agent cannot decode a question");
     let lease = attempt.assign.lease;
     let (digest, result) = attempt.result();
     attempt.write(&result).await;

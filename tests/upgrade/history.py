@@ -32,10 +32,6 @@ def write_field(path):
         field[:] = np.random.default_rng(1).integers(-3000, 3000, size=(24, 5, 8))
 
 
-def wait_until_cancelled(cluster, job):
-    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["state"] == "cancelled", f"{job} to be cancelled")
-
-
 def check_sweep(folder, task_count):
     saved = {path.name: path.read_text() for path in Path(folder).rglob("*.txt")}
     assert saved == {f"{i}.txt": f"{i}\n" for i in range(1, task_count + 1)}, f"the saved files are {saved}"
@@ -91,7 +87,7 @@ class History:
         check_nothing_ran_twice()
 
     def check_same_analysis(self, job):
-        """Check that a repeat of the analysis has the same bits, although its kind has changed."""
+        """Check that a repeat of the analysis has the same bits."""
         earlier = self._read_result(self._analysis, NEW)
         result = self._read_result(job, NEW)
         assert result == earlier, f"{earlier} has become {result}"

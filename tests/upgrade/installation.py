@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from cluster import FORGE, Cluster, wait_until
+from cluster import FORGE, Cluster
 from scenario import add_agents
 
 OLD = FORGE
@@ -15,13 +15,7 @@ OLD_PYTHONPATH = os.environ["PYTHONPATH"]
 
 class InstalledCluster(Cluster):
     def start(self, node_count):
-        # The old release keeps the last of an even number of nodes from voting. The new one promotes it.
-        is_even = node_count % 2 == 0
-        super().start(node_count - 1 if is_even else node_count)
-        if is_even:
-            last = f"n{node_count}"
-            self.add_node(last)
-            wait_until(lambda: self.members().get(last, {}).get("role") == "follower", f"{last} to catch up")
+        super().start(node_count)
         add_agents(self)
 
     def binary(self, name):

@@ -9,14 +9,13 @@ import sys
 from pathlib import Path
 
 from cluster import wait_until
-from history import ANALYSIS, History, wait_until_cancelled
+from history import ANALYSIS, History
 from installation import NEW, OLD, InstalledCluster
-from mishaps import cancelled, check_blocked, straggler
+from mishaps import cancelled, straggler
 from pool import pool
-from removed import rechecks
 from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
-from unfinished import CHANGED_KINDS, half_finished_jobs, job_of_changed_kind
+from unfinished import half_finished_jobs
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
 PARTLY_VERIFIED = 10
@@ -41,32 +40,22 @@ def check_refusal(binary, reason):
     assert not changed, f"a refused start has changed {changed}"
 
 
-def restart(cluster, _recheck):
-    with job_of_changed_kind(cluster) as job:
-        cluster.stop("n1")
-        check_refusal(NEW, f"job {job} ")
-        cluster.resume("n1")
+def restart(cluster):
     reinstall(cluster, "n1")
 
 
-def crash(cluster, _recheck):
+def crash(cluster):
     cluster.kill("n1")
     check_refusal(NEW, cluster.release(OLD))
     cluster.resume("n1")
     reinstall(cluster, "n1")
 
 
-def command(cluster, recheck):
-    assert "cannot be prepared" in cluster.run([NEW, "cluster", "upgrade", "--prepare"]).stderr
+def command(cluster):
     for node in cluster.nodes:
         cluster.install(node, NEW)
-    check_blocked(f"job {recheck} is a recheck")
-    cluster.forge(f"cancel {recheck}")
-    wait_until_cancelled(cluster, recheck)
-    with job_of_changed_kind(cluster) as job:
-        check_blocked(f"job {job} ")
     plan = cluster.json("cluster upgrade --dry-run")
-    assert set(plan["incompatible_kinds"]) == CHANGED_KINDS, plan
+    assert plan["incompatible_kinds"] == [], plan
     cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
 
 
@@ -78,17 +67,12 @@ def check_releases(cluster):
     assert agents == {cluster.release(OLD)}, f"the agents run {agents}"
 
 
-def check_changed_kind(cluster, history):
-    """A job of a changed kind waits for a new agent, while a later job overtakes it on the old ones."""
-    job = cluster.forge(f"{ANALYSIS} --allow-wait", binary=NEW)
-    cluster.forge(f"run {TASK_OPTIONS} -- true")
-    explanation = cluster.forge(f"explain {job}")
-    assert "0 feature=climate_pca" in explanation, f"the explanation omits the kind: {explanation}"
+def check_new_agent(cluster, history):
+    """Upgrade one of the agents, and repeat a job that the old release has run."""
     reinstall(cluster, "a2")
+    job = cluster.forge(f"{ANALYSIS} --allow-wait", binary=NEW)
     cluster.forge(f"job wait {job}")
     history.check_same_analysis(job)
-    events = cluster.get(f"/v1/events?subject={job}&type=shard.assigned")["data"]
-    assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a shard: {events}"
 
 
 def check_mixed_agents(cluster):
@@ -142,21 +126,20 @@ def upgrade(node_count, switch, cluster, report):
         # The node is down for as long as its operator takes, and a new command would give up after a few seconds.
         cluster.variables["FORGE_WAIT_FOR_HUB"] = "1"
     with (
-        rechecks(cluster, report) as recheck,
         pool(cluster, report),
         half_finished_jobs(cluster, report),
         traffic(cluster, report),
     ):
         cluster.forge("backup create old-backup")
-        switch(cluster, recheck)
+        switch(cluster)
     with report.checking("the releases"):
         check_releases(cluster)
     with report.checking("the earlier jobs, files, users and balances"):
         history.check()
     with report.checking("--reuse"):
         history.check_reuse()
-    with report.checking("a changed kind"):
-        check_changed_kind(cluster, history)
+    with report.checking("a repeated job"):
+        check_new_agent(cluster, history)
     with report.checking("agents of both releases"):
         check_mixed_agents(cluster)
     with report.checking("the audit trail"):
@@ -187,31 +170,16 @@ def rolling(cluster, report):
     cluster.forge("audit verify all.forge", binary=NEW)
 
 
-def even(node_count, cluster, report):
-    """Two nodes get a warning, and every node votes afterwards."""
-    cluster.start(node_count)
-    for node in cluster.nodes:
-        cluster.install(node, NEW)
-    check = cluster.run([NEW, "cluster", "upgrade", "--dry-run"])
-    assert ("need each other" in check.stderr) == (node_count == 2), check
-    cluster.forge("cluster upgrade --yes", binary=NEW)
-    cluster.wait_until_healthy()
-
-
-def shrink(cluster, report):
-    """The old release cannot be prepared, so its containers are upgraded through a single node, as the guide says."""
+def prepared(cluster, report):
+    """The nodes wait to be replaced all at once, as containers do."""
     cluster.start(3)
     history = History(cluster)
-    for node in ("n3", "n2"):
-        cluster.forge(f"cluster remove {node} --yes")
-        cluster.kill(node)
-        del cluster.urls[node]
-    cluster.stop("n1")
-    cluster.install("n1", NEW)
-    cluster.resume("n1")
-    for node in ("n4", "n5"):
+    cluster.forge("cluster upgrade --prepare --yes", binary=NEW, seconds=180)
+    for node in cluster.nodes:
+        cluster.stop(node)
         cluster.install(node, NEW)
-        cluster.add_node(node)
+    for node in cluster.nodes:
+        cluster.respawn(node)
     cluster.wait_until_healthy()
     history.check()
 
@@ -222,9 +190,7 @@ SCENARIOS = {
     "command:1": functools.partial(upgrade, 1, command),
     "command:2": functools.partial(upgrade, 2, command),
     "command:3": functools.partial(upgrade, 3, command),
-    "even:2": functools.partial(even, 2),
-    "even:4": functools.partial(even, 4),
-    "shrink:3": shrink,
+    "prepared:3": prepared,
     "rolling:3": rolling,
     "straggler:3": straggler,
     "cancelled:3": cancelled,

@@ -1,4 +1,4 @@
-"""Jobs that have not ended when the upgrade begins: some of unchanged kinds, and one of a changed kind."""
+"""Jobs that have not ended when the upgrade begins."""
 
 import contextlib
 import sys
@@ -6,12 +6,10 @@ from pathlib import Path
 
 import numpy as np
 from cluster import wait_until
-from history import ANALYSIS, check_sweep, wait_until_cancelled
+from history import check_sweep
 from installation import OLD, OLD_PYTHONPATH
 from traffic import TASK_OPTIONS, check_exit, check_nothing_ran_twice
 
-#: The kinds whose jobs the new release cannot continue.
-CHANGED_KINDS = {"climate_pca"}
 #: Three of eight tasks finish before the upgrade, two run through it, and three are queued. The same goes for calls.py.
 HALF = """echo started >> shared/half-$0.starts
 until [ $0 -le 3 ] || [ -e shared/second-half ]; do sleep 0.2; done
@@ -52,15 +50,6 @@ def finish(cluster, job):
 
 
 @contextlib.contextmanager
-def job_of_changed_kind(cluster):
-    """Yield the ID of a job that is queued within the block, and is cancelled after it."""
-    job = cluster.forge(f"{ANALYSIS} --region nowhere --allow-wait")
-    yield job
-    cluster.forge(f"cancel {job}")
-    wait_until_cancelled(cluster, job)
-
-
-@contextlib.contextmanager
 def half_finished_built_in_job(cluster, report, kind):
     """The job must run each shard once, and have the same bits as one that the old release has finished."""
     reference = cluster.forge(f"{BUILT_IN_JOBS[kind]} --verify none --detach -o id")
@@ -97,7 +86,7 @@ def half_finished_tasks(cluster, report):
 
 @contextlib.contextmanager
 def half_finished_jobs(cluster, report):
-    """Leave jobs of unchanged kinds half finished during the block, and then see them through."""
+    """Leave jobs half finished during the block, and then see them through."""
     factor = np.random.default_rng(1).normal(size=(64, 64))
     np.save("a.npy", factor @ factor.T + np.eye(64))
     with (

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The version of everything that the nodes of a cluster must agree on: events, how they are applied, the state, and
 /// the hub's messages. It is also the version byte of a batch's frame.
-pub const CLUSTER_FORMAT: u8 = 3;
+pub const CLUSTER_FORMAT: u8 = 4;
 /// The release that this build belongs to.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 

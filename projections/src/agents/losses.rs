@@ -119,13 +119,6 @@ impl Losses {
         }
     }
 
-    /// Notes that agents have been connected throughout an imported pause.
-    pub(crate) fn note_reachable(&mut self) {
-        if let Some(pause) = &mut self.pause {
-            pause.first_return.get_or_insert(pause.started);
-        }
-    }
-
     pub(crate) fn pause(&mut self, now: Now) {
         self.pause = Some(Pause { started: now, first_return: None, extension: DurationMs(0) });
     }

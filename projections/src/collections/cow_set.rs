@@ -54,11 +54,6 @@ impl<T: Ord + Clone> CowSet<T> {
         self.0.rekey(from, to);
     }
 
-    /// Removes the items for which `keep` returns `false`.
-    pub fn retain(&mut self, keep: impl Fn(&T) -> bool) {
-        self.0.retain(|item, ()| keep(item));
-    }
-
     /// Returns the smallest item.
     pub fn first(&self) -> Option<&T> {
         self.0.first_key()

@@ -133,7 +133,7 @@ impl Jobs {
     }
 
     /// Records which program a job runs, if it has tasks.
-    pub(crate) fn identify_program(&mut self, id: JobId, adapter: &dyn Adapter) {
+    fn identify_program(&mut self, id: JobId, adapter: &dyn Adapter) {
         if let Some(adapter) = adapter.tasks() {
             let job = self.job_mut(id);
             job.tasks_mut().program = Some(adapter.program(&job.submitted.spec));

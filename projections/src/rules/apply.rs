@@ -33,7 +33,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
         Event::LogPruned(_) | Event::ClockRead(_) | Event::UpgradeStarted(_) => world.cluster.apply(event, now),
-        Event::ClusterUpgraded(_) => super::upgrades::upgraded(world, adapters),
+        // `World::import` has already made the changes, and this event only records them.
+        Event::ClusterUpgraded(_) => {}
         Event::LeasesPaused(_) => outages::paused(world),
         Event::LeasesResumed(_) => outages::resumed(world),
         Event::StorageChanged(e) => outages::storage_changed(world, e),

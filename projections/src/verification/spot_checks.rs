@@ -415,12 +415,6 @@ impl SpotChecks {
         }
     }
 
-    /// Drops the checks of an imported job of tasks, which `open_counts` does not include.
-    pub(crate) fn drop_imported(&mut self, job: JobId) {
-        self.open.take_of(job);
-        self.waiting.retain(|(_, other, _)| *other != job);
-    }
-
     pub(super) fn forget_agent(&mut self, agent: AgentId) {
         self.open_counts.remove(&agent);
     }

@@ -1,7 +1,7 @@
 //! Verified tasks: the options that are refused, and agents that claim the right digests without the right bytes.
 
 use forge_event::{Digest, ResultOutcome, ResultRejection};
-use forge_protocol::{AgentToHub, HubToAgent, frame};
+use forge_protocol::HubToAgent;
 use forge_tasks::command::{CallHasher, CallSums, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry};
 use forge_tasks::python::record::{self, Status};
 use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT};
@@ -76,7 +76,7 @@ async fn deliver(
     let lease = attempt.assign.lease;
     let bytes = result.encode();
     let digest = Digest::of(&bytes);
-    attempt.write(&frame::encode(&AgentToHub::Result { digest, bytes })).await;
+    attempt.write(&attempt.answer(bytes)).await;
     let response = attempt.response().await;
     let HubToAgent::Ack { outcome, .. } = response else { panic!("expected an acknowledgement, got {response:?}") };
     agents[index].sign(lease, &digest).await;

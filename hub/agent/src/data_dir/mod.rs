@@ -180,8 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directory_of_release_0_2_can_be_read() {
-        let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.2"));
+    fn directory_of_release_0_3_can_be_read() {
+        let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.3"));
         let stored = Stored::load(folder).expect("load");
         assert_eq!((stored.agent, stored.position, stored.chain), (AgentId(37), 300, [7; 32]));
         assert_eq!(stored.hubs[0].public_key, [9; 32]);

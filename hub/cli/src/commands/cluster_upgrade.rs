@@ -1,7 +1,7 @@
 //! `forge cluster upgrade`
 
 use crate::session::Session;
-use crate::terminal::fail::{CONFLICT, CommandResult, Failure, UNAVAILABLE, USAGE};
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure, UNAVAILABLE};
 use crate::terminal::output::{self, Column, field};
 use crate::terminal::prompt::{confirm, is_interactive};
 use forge_api::cluster::{Cluster, NodeReleases, TWO_NODES_WARNING, Upgrade, UpgradeState};
@@ -96,21 +96,12 @@ async fn start(session: &Session, target: Option<&UpgradeTarget>) -> UpgradeResu
 /// Sends a request for an upgrade, and fails if a check does.
 async fn send(session: &Session, request: UpgradeRequest) -> UpgradeResult {
     let post = Request { wait: CHECK_WAIT, ..Request::post("/v1/cluster/upgrade", &request) };
-    let upgrade: Body<Upgrade> = session.client.json(post).await.map_err(|error| {
-        let failure = Failure::from(error);
-        // A hub that does not know the field `target` rejects the request.
-        if failure.exit == USAGE && request.target.is_some() { cannot_be_prepared() } else { failure }
-    })?;
+    let upgrade: Body<Upgrade> = session.client.json(post).await?;
     if upgrade.state != UpgradeState::Blocked {
         return Ok(upgrade);
     }
     let failure = Failure::new(CONFLICT, "upgrade_blocked", "the cluster is not ready for an upgrade");
     Err(upgrade.obstacles.iter().fold(failure, |failure, obstacle| failure.with_fix(obstacle)))
-}
-
-fn cannot_be_prepared() -> Failure {
-    Failure::new(CONFLICT, "upgrade_blocked", "nodes of release 0.2 cannot be prepared")
-        .with_fix("remove all nodes but one, stop it cleanly and replace it, and then add new nodes")
 }
 
 /// Says what the command is waiting for, whenever that changes.

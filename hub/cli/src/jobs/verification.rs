@@ -21,7 +21,7 @@ pub fn print(format: Format, job: &Job) {
 
 /// Says why a job is recalled and what to do about it, if it is.
 pub fn recall(job: &Job) -> Option<String> {
-    let recall = job.recalled()?;
+    let recall = job.recall.clone()?;
     let steps = output::join(&recall.suggestions, "", |step| format!("\n{}", step.for_cli()));
     Some(format!("recalled: {}{steps}", recall.detail))
 }

@@ -281,17 +281,6 @@ impl Job {
         !has_tasks(&self.kind) || self.verification.is_some()
     }
 
-    /// Returns the job's `recall`, also if the hub reports only its `recalled_index`, as release 0.2 does.
-    pub fn recalled(&self) -> Option<Recall> {
-        if self.recall.is_none() && self.result.as_ref()?.recalled_index.is_some() {
-            return Some(Recall {
-                detail: "it contains results from a discredited agent".into(),
-                suggestions: Vec::new(),
-            });
-        }
-        self.recall.clone()
-    }
-
     /// Returns the group that this job stands for in a collapsed list.
     pub fn collapsed(&self) -> Option<(&Membership, &GroupSummary)> {
         let group = self.group.as_ref()?;

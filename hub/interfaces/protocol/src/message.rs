@@ -32,8 +32,8 @@ pub enum AgentToHub {
     Enrol { secret: Secret },
     /// Attempt stream: the shard is still running from an earlier connection, and the result will follow.
     AlreadyRunning,
-    /// What the agents of release 0.2 send instead of [`AgentToHub::Answer`].
-    Result { digest: Digest, bytes: Vec<u8> },
+    /// Never sent. It keeps the numbers of the following messages as they are.
+    Unused,
     /// Attempt stream, last message: the shard failed.
     Failed {
         /// The name of a failure code. It is a string, so that a hub can accept a name that it does not know.
@@ -89,8 +89,8 @@ pub enum HubToAgent {
     Enrolled(Enrolled),
     /// The error response to [`AgentToHub::Enrol`] or [`AgentToHub::ReplaceKey`].
     EnrolRejected(EnrolRejection),
-    /// What the agents of release 0.2 get instead of [`HubToAgent::Question`].
-    Assign(Assign),
+    /// Never sent. It keeps the numbers of the following messages as they are.
+    Unused,
     /// Attempt stream, last message: the result is committed, so the agent can discard it.
     Ack {
         /// The result's 1-based position in the agent's chain.

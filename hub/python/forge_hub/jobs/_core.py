@@ -64,11 +64,8 @@ class JobCore:
 
     def warn_of_doubts(self) -> None:
         result = self.status["result"] or {}
-        # A hub of release 0.2 sends neither `recall` nor `summary`.
         if recall := self.status.get("recall"):
             warn("; ".join([f"job {self.id} was recalled: {recall['detail']}", *hints(recall)]))
-        elif result.get("recalled_index"):
-            warn(f"job {self.id} was recalled; run it again with `retry()`")
         verification = self.status.get("verification")
         if verification and (result.get("skipped_checks") or verification["outvoted"]):
             warn(f"job {self.id}: {plain(verification.get('summary') or 'some checks were skipped or have failed')}")

@@ -34,9 +34,6 @@ impl Trial {
     pub fn of(mut state: World, format: u8) -> Result<Trial, String> {
         state.import(format).map_err(|error| error.to_string())?;
         state.check_unfinished_jobs(&Registry).map_err(|error| error.to_string())?;
-        if let Some(job) = state.unfinished_rechecks().first() {
-            return Err(format!("job {job} is a recheck, which this release has removed; let it finish, or cancel it"));
-        }
         Ok(Trial { digest: state.state_digest().digest.to_string(), adapters: own_adapters() })
     }
 }

@@ -18,7 +18,7 @@ pub fn verify(
     hub: &Hub,
     (agent, epoch): (AgentId, Epoch),
     key: &[u8; 32],
-    question: Option<Digest>,
+    question: Digest,
     checkpoint: Checkpoint,
 ) -> Result<Option<CheckpointReceived>, &'static str> {
     let Checkpoint { lease, cells, bytes: inline, signature } = checkpoint;
@@ -26,6 +26,7 @@ pub fn verify(
         return Err("checkpoint exceeds the maximum result size");
     }
     let digest = Digest::of(&inline);
+    let question = Some(question);
     if !forge_network::verify(key, &signing::checkpoint_message(agent, lease, cells, &digest, question), &signature) {
         return Err("checkpoint has an invalid signature");
     }

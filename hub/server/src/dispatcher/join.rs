@@ -33,8 +33,6 @@ pub(super) struct Joined<C: Connection> {
     /// Position of the last result in the agent's chain.
     pub position: u64,
     pub cpus: u32,
-    /// The highest cluster format that the agent speaks.
-    pub format: u8,
 }
 
 /// Starts a session on a connection authenticated as `key`.
@@ -98,7 +96,6 @@ pub(super) async fn join<C: Connection>(
         registered,
         position,
         cpus: hello.cpus,
-        format: greeting.format_max,
     })
 }
 

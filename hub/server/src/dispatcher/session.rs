@@ -62,8 +62,6 @@ struct Session<'a, C: Connection> {
     agent: AgentId,
     epoch: Epoch,
     joined: EventIndex,
-    /// The highest cluster format that the agent speaks.
-    format: u8,
     machine: HubSession,
     jobs: JobCache,
     /// The session's entry in the registry, or `None` once the connection is lost.
@@ -116,7 +114,7 @@ enum Input<C: Connection> {
 
 impl<'a, C: Connection> Session<'a, C> {
     fn new(dispatcher: &'a Arc<Dispatcher>, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
-        let Joined { agent, epoch, index, control, send, registered, position, cpus, format } = joined;
+        let Joined { agent, epoch, index, control, send, registered, position, cpus } = joined;
         Session {
             hub: &dispatcher.hub,
             dispatcher,
@@ -125,7 +123,6 @@ impl<'a, C: Connection> Session<'a, C> {
             agent,
             epoch,
             joined: index,
-            format,
             machine: HubSession::new(),
             jobs: JobCache::default(),
             registered: Some(registered),
@@ -356,7 +353,6 @@ impl<'a, C: Connection> Session<'a, C> {
         }) else {
             return;
         };
-        let question = self.names_questions().then_some(question);
         match checkpoint::verify(self.hub, (self.agent, self.epoch), &self.key, question, checkpoint) {
             Ok(Some(fact)) => {
                 self.checkpoint_pending = true;

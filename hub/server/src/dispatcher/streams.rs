@@ -37,7 +37,7 @@ pub(super) enum StreamResult<C: Connection> {
     /// A validated result, or the error that prevented validation.
     Checked {
         lease: LeaseId,
-        question: Option<Digest>,
+        question: Digest,
         outcome: Result<(Vec<u8>, Checks), Fault>,
         attachment: Option<Attachment>,
     },

@@ -343,17 +343,11 @@ fn globs_of_a_task_have_a_total_length() {
 }
 
 #[test]
-fn only_a_failed_task_without_secrets_keeps_undeclared_files() {
-    let check = |secrets: &[&str], code: u8, paths: &[&str]| {
-        let job = Job::plan(json!({"argv": ["true"], "secrets": secrets}), MemoryBlobs::default());
-        let outputs = Outputs::Inline(paths.iter().map(|path| output(path, Slice::default())).collect());
-        job.check(0, &TaskResult { outcome: Outcome::Exited(code), outputs, ..TaskResult::default() })
-    };
-    assert_eq!(check(&[], 1, &["run.log"]), (0, 0));
-    assert_eq!(check(&[], 0, &["run.log"]), (0, CHECK_UNDECLARED));
-    assert_eq!(check(&["TOKEN"], 1, &["run.log"]), (0, CHECK_UNDECLARED));
-    assert_eq!(check(&[], 1, &["a/.bashrc"]), (0, CHECK_UNDECLARED));
-    assert_eq!(check(&[], 1, &Vec::from_iter("a b c d e f g h i j k l m n o p q".split(' '))), (0, CHECK_UNDECLARED));
+fn not_even_a_failed_task_keeps_undeclared_files() {
+    let job = Job::plan(json!({"argv": ["true"]}), MemoryBlobs::default());
+    let outputs = Outputs::Inline(vec![output("run.log", Slice::default())]);
+    let result = TaskResult { outcome: Outcome::Exited(1), outputs, ..TaskResult::default() };
+    assert_eq!(job.check(0, &result), (0, CHECK_UNDECLARED));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::adapter::{Adapters, TaskVerdict};
 use crate::aggregation::{Outcome, UnsignedResult};
 use crate::rules::base::results::{end_accepted_leases, mark_accepted};
 use crate::world::World;
-use forge_event::{Class, LeaseId, ResultAccepted};
+use forge_event::{LeaseId, ResultAccepted};
 
 /// Returns whether a result has the values of more tasks than its lease covers.
 ///
@@ -35,8 +35,5 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     // A task that its agent's time limit has cut off must next go to an agent that stays longer.
     finished.note_outlasting(world, end);
     end_accepted_leases(world, e, end);
-    // A state that was imported from format 2 can have a lease for the spot check of a task, which nothing awaits.
-    if e.class != Class::Recomputed {
-        finished.record(world, end, adapters);
-    }
+    finished.record(world, end, adapters);
 }

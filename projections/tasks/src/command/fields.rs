@@ -61,7 +61,7 @@ pub(crate) fn folder() -> Type {
 }
 
 pub(crate) fn placeholders() -> Field {
-    let description = "The manifest may have placeholders. Agents of release 0.2 then get none of the tasks.";
+    let description = "The manifest may have placeholders.";
     with_default("placeholders", Type::Boolean, false, description)
 }
 

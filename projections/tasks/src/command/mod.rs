@@ -231,14 +231,13 @@ impl Adapter for Command {
             let Some(tasks) = Tasks::of(spec, plan) else { return Ok(Vec::new()) };
             Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?))
         };
-        let keeps_undeclared = || parse_checked::<Spec>(spec).options.secrets.is_empty();
         let (required_count, has_workdir) = if PlanHead::of(plan).has_outputs {
             let spec: Spec = parse_checked(spec);
             (spec.required_count(), spec.workdir)
         } else {
             (0, false)
         };
-        verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
+        verify::check_blobs(result, patterns, required_count, has_workdir, blobs)
     }
 
     fn model(&self) -> ExecutionModel<'_> {

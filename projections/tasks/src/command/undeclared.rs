@@ -2,19 +2,13 @@
 //!
 //! They are discarded, and the task's result names them.
 
-use super::{PATH_BYTES_MAX, TreeEntry, check_path};
+use super::{PATH_BYTES_MAX, check_path};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_contract::adapter::EntryKind;
 use forge_spec::encoding;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of undeclared files that a failed task keeps.
-const KEPT_FILES_MAX: usize = 16;
-/// Maximum size of each undeclared file that a failed task keeps, and (below) of all of them together.
-const KEPT_FILE_BYTES_MAX: u64 = 1_000_000;
-const KEPT_BYTES_MAX: u64 = 4_000_000;
 /// Maximum number of [`Discarded::names`]. Together, they are no longer than one path may be.
 const NAMES_MAX: usize = 8;
 
@@ -65,29 +59,6 @@ impl Discarded {
         self.names.len() <= NAMES_MAX
             && self.names.iter().map(String::len).sum::<usize>() <= PATH_BYTES_MAX
             && self.names.iter().all(|name| check_path(name.strip_suffix('/').unwrap_or(name)).is_ok())
-    }
-}
-
-/// Counts the undeclared files that an agent of release 0.2 uploads for a failed task.
-#[derive(Debug, Default)]
-pub(super) struct UndeclaredFiles {
-    count: usize,
-    bytes: u64,
-}
-
-impl UndeclaredFiles {
-    /// Returns whether an undeclared file may be kept, and if so, counts it against the limits. A hidden file is never
-    /// kept, because it could be a credential.
-    pub fn take(&mut self, entry: &TreeEntry) -> bool {
-        let is_allowed = matches!(entry.kind, EntryKind::File { .. })
-            && !entry.path.split('/').any(|name| name.starts_with('.'))
-            && self.count < KEPT_FILES_MAX
-            && entry.bytes() <= KEPT_FILE_BYTES_MAX.min(KEPT_BYTES_MAX - self.bytes);
-        if is_allowed {
-            self.count += 1;
-            self.bytes += entry.bytes();
-        }
-        is_allowed
     }
 }
 

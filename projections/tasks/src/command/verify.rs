@@ -3,7 +3,6 @@
 
 use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, parse_fields};
 use super::tasks::PlanHead;
-use super::undeclared::UndeclaredFiles;
 use super::{EntryKind, Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
@@ -96,14 +95,12 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
 ///
 /// If the task has succeeded, each of the first `required_count` patterns must match an output.
-/// `keeps_undeclared` returns whether the task may have [other small files](UndeclaredFiles) if it has failed.
 /// A task that `has_workdir` may have any output.
 pub(crate) fn check_blobs(
     result: &[u8],
     patterns: impl FnOnce() -> Result<Vec<Pattern>, Fault>,
     required_count: usize,
     has_workdir: bool,
-    keeps_undeclared: impl FnOnce() -> bool,
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
@@ -140,14 +137,11 @@ pub(crate) fn check_blobs(
     }
 
     let patterns = patterns()?;
-    let allows_undeclared = !result.outcome.is_success() && keeps_undeclared();
     let mut unmatched = Vec::from_iter(patterns.iter().take(required_count));
-    let mut undeclared_files = UndeclaredFiles::default();
     for entry in &entries {
         blobs.ensure_wanted()?;
         let is_declared = patterns.iter().any(|pattern| pattern.matches(&entry.path));
-        let is_allowed = has_workdir || is_declared || (allows_undeclared && undeclared_files.take(entry));
-        if !is_allowed {
+        if !has_workdir && !is_declared {
             return Ok(CHECK_UNDECLARED);
         }
         if contradicts_its_blob(entry, blobs)? {

@@ -259,14 +259,13 @@ impl Adapter for Python {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
-        let keeps_undeclared = || false;
         let (required_count, has_workdir) = if PlanBody::of(plan).has_outputs {
             let spec: Spec = parse_checked(spec);
             (spec.outputs.len(), spec.workdir.is_some())
         } else {
             (0, false)
         };
-        verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
+        verify::check_blobs(result, patterns, required_count, has_workdir, blobs)
     }
 
     fn model(&self) -> ExecutionModel<'_> {

@@ -13,9 +13,6 @@ use futures::future::FutureExt;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The first cluster format whose agents sign the question together with their answer.
-const QUESTION_FORMAT_MIN: u8 = 3;
-
 /// The send half of a running attempt's stream.
 pub(super) struct Stream<C: Connection> {
     pub send: C::Sender,
@@ -23,11 +20,6 @@ pub(super) struct Stream<C: Connection> {
 }
 
 impl<C: Connection> Session<'_, C> {
-    /// Returns whether the agent signs the question together with its answer.
-    pub(super) fn names_questions(&self) -> bool {
-        self.format >= QUESTION_FORMAT_MIN
-    }
-
     /// Opens a stream for a lease and sends its assignment: at once if flow control allows, or else in the background.
     pub(super) fn open(&mut self, lease: LeaseId) {
         let Some((spec, assign)) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
@@ -35,10 +27,8 @@ impl<C: Connection> Session<'_, C> {
             self.fail(lease, FailureCode::NotDispatchable);
             return;
         };
-        let message =
-            if self.names_questions() { HubToAgent::Question { spec, assign } } else { HubToAgent::Assign(assign) };
         self.frame_buffer.clear();
-        frame::append(&message, &mut self.frame_buffer);
+        frame::append(&HubToAgent::Question { spec, assign }, &mut self.frame_buffer);
         match self.connection.open_stream().now_or_never() {
             Some(Ok((send, recv))) => self.assign(lease, send, recv),
             // The connection is lost, which the control stream will report.
@@ -117,7 +107,7 @@ impl<C: Connection> Session<'_, C> {
             StreamResult::Received { lease, bytes } => self.handle_response(lease, &bytes),
             StreamResult::Checked { lease, question, outcome: Ok((bytes, checks)), attachment } => {
                 let digest = Digest::of(&bytes);
-                self.deliver(Delivery { lease, digest, bytes, checks, place: None, question }, attachment);
+                self.deliver(Delivery { lease, digest, bytes, checks, place: None, question: Some(question) }, attachment);
             }
             // Keep this fault's own text, which says how much memory the check needed, instead of a standard message.
             // The client needs it if the failure recurs and ends the job.
@@ -147,10 +137,6 @@ impl<C: Connection> Session<'_, C> {
     /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
         match decode_response(bytes) {
-            Ok(Some(AgentToHub::Result { digest, bytes })) if Digest::of(&bytes) != digest => {
-                self.fail(lease, FailureCode::DigestMismatch);
-            }
-            Ok(Some(AgentToHub::Result { bytes, .. })) => self.handle_result(lease, None, bytes, None),
             Ok(Some(AgentToHub::Answer { question, bytes, attachment })) => {
                 // An answer to another question would make the whole log fail its audit.
                 let asked = self.hub.read(|world| world.question(lease, self.hub.adapters()));
@@ -158,7 +144,7 @@ impl<C: Connection> Session<'_, C> {
                     return self.fail(lease, FailureCode::QuestionMismatch);
                 }
                 let attachment = if attachment.is_empty() { None } else { Some(Attachment::new(attachment)) };
-                self.handle_result(lease, Some(question), bytes, attachment);
+                self.handle_result(lease, question, bytes, attachment);
             }
             Ok(Some(AgentToHub::Failed { code, detail })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
@@ -177,7 +163,7 @@ impl<C: Connection> Session<'_, C> {
     fn handle_result(
         &mut self,
         lease: LeaseId,
-        question: Option<Digest>,
+        question: Digest,
         bytes: Vec<u8>,
         attachment: Option<Attachment>,
     ) {
@@ -204,7 +190,7 @@ impl<C: Connection> Session<'_, C> {
             self.push(checking.map(move |outcome| StreamResult::Checked { lease, question, outcome, attachment }));
         } else {
             let digest = Digest::of(&bytes);
-            self.deliver(Delivery { lease, digest, bytes, checks, place: None, question }, attachment);
+            self.deliver(Delivery { lease, digest, bytes, checks, place: None, question: Some(question) }, attachment);
         }
     }
 

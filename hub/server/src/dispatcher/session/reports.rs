@@ -16,8 +16,6 @@ use tokio::time::Instant;
 
 /// Progress reports that follow each other more closely than this are ignored.
 const INTERVAL_MIN: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS / 2);
-/// Agents of earlier cluster formats cannot decode `SalvageAck`.
-const SALVAGE_ACK_FORMAT_MIN: u8 = 3;
 
 /// What a session remembers of the last progress report.
 #[derive(Clone, Copy)]
@@ -132,9 +130,7 @@ impl<C: Connection> Session<'_, C> {
     }
 
     pub(super) async fn acknowledge_salvage(&mut self, lease: LeaseId) {
-        if self.format >= SALVAGE_ACK_FORMAT_MIN {
-            self.send_control(&HubToAgent::SalvageAck { lease }).await;
-        }
+        self.send_control(&HubToAgent::SalvageAck { lease }).await;
     }
 
     /// Records the progress of the agent's work attempts. `shards` is sorted by lease.
