@@ -38,6 +38,9 @@ const WIDE_AREA_PAUSE_MAX: Duration = Duration::from_secs(20);
 const WATCH_TIME: Duration = Duration::from_secs(25);
 /// The longest that a job may take.
 const JOB_TIME_MAX: Duration = Duration::from_secs(60);
+/// The same over long distances. Simulated clients and agents pick a node at random for each request, and with three
+/// of five nodes out of service, most of the job's time goes to their failed requests.
+const WIDE_AREA_JOB_TIME_MAX: Duration = Duration::from_secs(120);
 /// The longest that the status may take to become true, and for how long it then has to stay so.
 const SETTLING_TIME_MAX: Duration = Duration::from_secs(60);
 const STEADY_TIME: Duration = Duration::from_secs(8);
@@ -122,10 +125,11 @@ impl FaultInjector {
     /// Runs one case on a cluster that has just been formed, and leaves its faults in place.
     pub(crate) async fn run_case(&self, case: &Case, plan: &Plan, client: Client) {
         let pause_max = if plan.is_wide_area { WIDE_AREA_PAUSE_MAX } else { PAUSE_MAX };
+        let job_time_max = if plan.is_wide_area { WIDE_AREA_JOB_TIME_MAX } else { JOB_TIME_MAX };
         // Start from a cluster whose nodes all know each other.
         self.check_status(&LastingFaults { node_count: self.cluster.node_count(), ..LastingFaults::default() }).await;
         let outcome = match case {
-            Case::Faults(faults) => self.run_with_faults(faults, client, pause_max).await,
+            Case::Faults(faults) => self.run_with_faults(faults, client, pause_max, job_time_max).await,
             Case::SlowDisks { .. } => self.run_with_slow_disks(pause_max).await,
         };
         if let Err(what) = outcome {
@@ -133,14 +137,20 @@ impl FaultInjector {
         }
     }
 
-    async fn run_with_faults(&self, faults: &LastingFaults, client: Client, pause_max: Duration) -> Result<(), String> {
+    async fn run_with_faults(
+        &self,
+        faults: &LastingFaults,
+        client: Client,
+        pause_max: Duration,
+        job_time_max: Duration,
+    ) -> Result<(), String> {
         assert_eq!(self.cluster.leader(), Some(1), "the patterns assume that node 1 leads");
         self.inject_lasting(faults);
         let Some(majority) = faults.connected_majority(&[]) else {
             self.check_status(faults).await;
             return Ok(());
         };
-        let job = async { timeout(JOB_TIME_MAX, client.run_matrix_job()).await.unwrap_or(Err("a job took too long")) };
+        let job = async { timeout(job_time_max, client.run_matrix_job()).await.unwrap_or(Err("a job took too long")) };
         let (written, succeeded) = tokio::join!(self.keep_writing(&majority, WATCH_TIME, pause_max), job);
         written?;
         succeeded?;
