@@ -1,9 +1,10 @@
 //! The hub's own nodes, the current leader, its clocks and its outages.
 //!
-//! A *node* is one server of the hub. It joins with an *invite*, a single-use token, and is a *member* until it is
-//! removed. Each node copies the log into its own *archive*, in consecutive *segments*. Old events can be *pruned*
-//! (deleted) once they have been archived and exported. A *recovery* restarts the cluster from one node's log, and
-//! begins a new *incarnation*, which is identified by the event index at which the log resumes.
+//! A *node* is one server of the hub. It joins with an *invite*, a single-use token, or with the cluster's secret,
+//! and is a *member* until it is removed. Each node copies the log into its own *archive*, in consecutive *segments*.
+//! Old events can be *pruned* (deleted) once they have been archived and exported. A *recovery* restarts the cluster
+//! from one node's log, and begins a new *incarnation*, which is identified by the event index at which the log
+//! resumes.
 //!
 //! Leases run on the *lease clock*, which stops during the hub's outages, and a `Deadline` is a reading of it. A *fact*
 //! is an event that reports something from outside. The `admit` functions check a fact before it enters the log, so
@@ -23,8 +24,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
-    Addresses, Clocks, ClusterRecovered, Digest, DurationMs, Elapsed, Event, EventIndex, JobId, LeaderStarted,
-    NodeAdmitted, NodeId, NodeLost, NodeMoved, RulesFaulted, Step, StorageFault, Term, Timestamp,
+    Addresses, Clocks, ClusterRecovered, Digest, DurationMs, Elapsed, Event, EventIndex, JobId, KeyId, LeaderStarted,
+    NodeAdmitted, NodeId, NodeInvited, NodeLost, NodeMoved, RulesFaulted, Step, StorageFault, Term, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +81,9 @@ pub struct Invite {
     pub index: EventIndex,
     pub expires_at: Timestamp,
     pub spent: Option<NodeId>,
+    /// The API key that created the token, or `None` if the cluster did not record that.
+    #[serde(default)]
+    pub created_with: Option<KeyId>,
 }
 
 /// The most recent leader.
@@ -127,12 +131,15 @@ pub struct Cluster {
     /// When each step's latest suspension ends.
     suspensions: BTreeMap<Step, Elapsed>,
     versions: Versions,
+    /// How many voters a declared cluster is waiting for, until it has formed.
+    #[serde(default)]
+    awaited_voter_count: Option<u32>,
 }
 
 impl_root!(Cluster {
     nodes, invites;
     pruned, leader, recovered_at, incarnation, timeline, storage_outage, last_outage_end,
-    rooted_upto, last_fault, suspensions, versions
+    rooted_upto, last_fault, suspensions, versions, awaited_voter_count
 });
 
 impl Cluster {
@@ -164,6 +171,28 @@ impl Cluster {
     /// Returns all invites with the digests of their tokens.
     pub fn invites(&self) -> impl Iterator<Item = (&Digest, &Invite)> {
         self.invites.iter()
+    }
+
+    /// Returns the invite that this `node.invited` event has created, unless it was revoked, and its token's digest.
+    pub fn invite_at(&self, index: EventIndex) -> Option<(&Digest, &Invite)> {
+        self.invites().find(|(_, invite)| invite.index == index)
+    }
+
+    pub(crate) fn add_invite(&mut self, e: &NodeInvited, index: EventIndex, created_with: Option<KeyId>) {
+        self.invites.insert(e.token_digest, Invite { index, expires_at: e.expires_at, spent: None, created_with });
+    }
+
+    /// Returns the number of voters that the cluster needs before it accepts work, or `None` if it accepts work.
+    ///
+    /// A declared cluster begins with one node. If it acknowledged a write then, the loss of a single disk would lose
+    /// that write, although its operator has asked for several.
+    pub fn awaited_voter_count(&self) -> Option<u32> {
+        self.awaited_voter_count
+    }
+
+    /// Returns whether this is a declared cluster whose nodes have not all voted yet.
+    pub fn is_forming(&self) -> bool {
+        self.awaited_voter_count.is_some()
     }
 
     /// Returns the last leader that the log has recorded.
@@ -305,7 +334,26 @@ impl Cluster {
             Event::NodeInvited(e) => ensure(!self.invites.contains(&e.token_digest) && e.expires_at > at, || {
                 Rejection::internal("an invite needs a new token and an expiry in the future")
             }),
-            Event::NodeAdmitted(e) => self.admit_node(e, at),
+            Event::NodeInviteRevoked(e) => {
+                let (_, invite) =
+                    self.invite_at(e.invite).ok_or_else(|| Rejection::not_found(format!("join token {}", e.invite)))?;
+                match invite.spent {
+                    Some(node) => {
+                        Err(Rejection::invalid_transition("revoke the token", format!("{node} has joined with it")))
+                    }
+                    None => Ok(()),
+                }
+            }
+            Event::NodeAdmitted(e) => self.admit_node(e),
+            Event::ClusterDeclared(_) => {
+                ensure(committed == 0, || Rejection::internal("only the first batch can declare a cluster"))
+            }
+            Event::ClusterFormed(e) => {
+                let member_count = self.members().filter(|(id, _)| e.voters.contains(id)).count();
+                ensure(self.awaited_voter_count.is_some_and(|count| member_count >= count as usize), || {
+                    Rejection::internal("a declared cluster forms once, when all of its nodes vote")
+                })
+            }
             Event::NodeRemoved(e) => {
                 self.require_member(e.node)?;
                 ensure(self.members().any(|(id, _)| id != e.node), || Rejection::QuorumAtRisk {
@@ -340,17 +388,11 @@ impl Cluster {
         })
     }
 
-    /// Checks that a joining node has the next ID, a new key and, unless it is the first, an unused invite.
-    fn admit_node(&self, e: &NodeAdmitted, at: Timestamp) -> Admitted {
+    /// Checks that a joining node has the next ID and a new key.
+    fn admit_node(&self, e: &NodeAdmitted) -> Admitted {
         ensure(e.node == self.next_node(), || Rejection::internal("node ids must be consecutive"))?;
         let is_new_key = self.members().all(|(_, node)| node.public_key != e.public_key);
-        ensure(is_new_key, || Rejection::internal("another node already has this public key"))?;
-        let Some(index) = e.invite else {
-            return ensure(self.nodes.is_empty(), || Rejection::internal("only the first node needs no invite"));
-        };
-        let invite = self.invites().find(|(_, invite)| invite.index == index && at < invite.expires_at);
-        let (_, invite) = invite.ok_or(Rejection::TokenUnknown)?;
-        ensure(invite.spent.is_none(), || Rejection::EnrolmentSpent)
+        ensure(is_new_key, || Rejection::internal("another node already has this public key"))
     }
 
     /// Applies an event about the cluster.
@@ -376,9 +418,12 @@ impl Cluster {
                 // The node may have been reported as lost, but it is evidently running if it leads.
                 self.mark_reachable(e.node);
             }
-            Event::NodeInvited(e) => {
-                self.invites.insert(e.token_digest, Invite { index, expires_at: e.expires_at, spent: None });
+            Event::NodeInviteRevoked(e) => {
+                let (&token, _) = self.invite_at(e.invite).expect("only an existing invite is revoked");
+                self.invites.remove(&token);
             }
+            Event::ClusterDeclared(e) => self.awaited_voter_count = Some(e.node_count),
+            Event::ClusterFormed(_) => self.awaited_voter_count = None,
             Event::NodeAdmitted(e) => self.add_node(e, index),
             Event::NodeMoved(e) => self.node_mut(e.node).addresses = e.addresses.clone(),
             Event::NodeRemoved(e) => self.node_mut(e.node).removed = true,
@@ -388,6 +433,7 @@ impl Cluster {
                 self.recovered_at = e.wall;
                 // A recovery abandons any upgrade that was under way, and leaves the recovered node as the only member.
                 self.versions.lift_barrier();
+                self.awaited_voter_count = None;
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
                 for id in others {
                     self.node_mut(id).removed = true;
@@ -427,7 +473,7 @@ impl Cluster {
             archived_upto: self.pruned.last,
         };
         self.nodes.insert(e.node, node);
-        let token = self.invites().find(|(_, invite)| Some(invite.index) == e.invite).map(|(token, _)| *token);
+        let token = e.invite.and_then(|index| self.invite_at(index)).map(|(token, _)| *token);
         if let Some(invite) = token.and_then(|token| self.invites.get_mut(&token)) {
             invite.spent = Some(e.node);
         }

@@ -6,8 +6,9 @@ use crate::rules::leader_started;
 use crate::world::World;
 use alloc::vec;
 use forge_event::{
-    Addresses, Clocks, Digest, EventBatch, KeyCreated, KeyId, NodeAdmitted, NodeId, PricesChanged, ProjectCreated,
-    ProjectId, Rate, Scope, Timestamp, UserId, UserRole,
+    Addresses, Clocks, ClusterDeclared, Digest, EnrolmentCreated, Event, EventBatch, Fact, KeyCreated, KeyId,
+    NodeAdmitted, NodeId, PricesChanged, ProjectChanged, ProjectConsentSet, ProjectCreated, ProjectId, ProviderCreated,
+    ProviderId, Rate, RequestOrigin, Scope, Timestamp, UserId, UserRole,
 };
 
 /// The name of the project that every new cluster has.
@@ -19,6 +20,11 @@ pub const ADMIN_KEY: KeyId = KeyId(5);
 /// The user who holds the first admin key.
 pub const ADMIN: UserId = UserId(ADMIN_KEY.0);
 
+/// The name of the provider that stands for a team's own machines.
+pub const TEAM: &str = "team";
+/// The ID of that provider in a declared cluster.
+const TEAM_PROVIDER: ProviderId = ProviderId(6);
+
 /// The cluster-specific inputs to the first batch of a log.
 #[derive(Clone, Debug)]
 pub struct Genesis {
@@ -26,6 +32,16 @@ pub struct Genesis {
     pub public_key: [u8; 32],
     /// Digest of the admin key's secret.
     pub admin_key: Digest,
+    /// `None` for a cluster that an operator sets up by hand.
+    pub declared: Option<Declared>,
+}
+
+/// What a declared cluster needs in order to run jobs without any further set-up.
+#[derive(Clone, Copy, Debug)]
+pub struct Declared {
+    pub node_count: u32,
+    /// Digest of the token with which the team's machines enrol.
+    pub agent_token: Digest,
 }
 
 /// Returns the default prices: 0.01 credits per CPU-second, of which 90% goes to the provider.
@@ -56,7 +72,7 @@ pub fn first_batch(
 ) -> Result<EventBatch, Rejection> {
     let node = NodeId(1);
     // IDs are event indexes, so `PROJECT` and `ADMIN_KEY` depend on the order of these facts.
-    let facts = vec![
+    let mut facts = vec![
         NodeAdmitted { node, invite: None, addresses: genesis.addresses.clone(), public_key: genesis.public_key }
             .into(),
         // The first node leads in term 1.
@@ -73,5 +89,30 @@ pub fn first_batch(
         }
         .into(),
     ];
+    if let Some(declared) = genesis.declared {
+        facts.extend(declared_facts(declared));
+    }
     World::default().derive_batch(Clocks::steady(at), salt, facts, adapters)
+}
+
+/// Returns the facts that set a declared cluster up for one team, as its admin would otherwise have to.
+fn declared_facts(declared: Declared) -> [Fact; 5] {
+    let as_admin =
+        |event: Event| Fact { origin: Some(RequestOrigin { key: Some(ADMIN_KEY), ..RequestOrigin::default() }), event };
+    let token = EnrolmentCreated {
+        provider: TEAM_PROVIDER,
+        anchor: false,
+        name: Some(TEAM.into()),
+        expires_at: None,
+        uses_max: None,
+        token_digest: declared.agent_token,
+    };
+    [
+        as_admin(ProviderCreated { name: TEAM.into() }.into()),
+        as_admin(token.into()),
+        as_admin(ProjectConsentSet { project: PROJECT, provider: TEAM_PROVIDER, is_allowed: true }.into()),
+        as_admin(ProjectChanged { project: PROJECT, name: None, weight: None, is_unlimited: Some(true) }.into()),
+        // This comes last, because the cluster accepts none of the other facts until it has formed.
+        ClusterDeclared { node_count: declared.node_count }.into(),
+    ]
 }

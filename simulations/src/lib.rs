@@ -15,6 +15,7 @@ pub mod churn;
 pub mod clients;
 pub mod clock;
 pub mod cuts;
+mod declared;
 pub mod disk;
 mod durability;
 mod faults;
@@ -61,6 +62,8 @@ pub struct Options {
     pub wide_area: bool,
     /// Replace nodes and disks while files are uploaded, instead of running jobs.
     pub durability: bool,
+    /// Found a declared cluster and replace its nodes' disks, instead of running jobs.
+    pub declared: bool,
     /// Inject long outages of the hub, and no fault of any agent.
     pub hub_faults: bool,
     /// End the usual faults with some that last, and require progress meanwhile.

@@ -198,6 +198,11 @@ impl Cluster {
         lock(&self.0.nodes)[&node].identity.clone()
     }
 
+    /// Gives a node that has never run the key with which it was admitted.
+    pub fn set_identity(&self, node: u64, identity: Arc<Identity>) {
+        lock(&self.0.nodes).get_mut(&node).expect("the node exists").identity = identity;
+    }
+
     /// Returns the hub of a running node, and a token that is cancelled when the node crashes.
     pub fn hub(&self, node: u64) -> Option<(Hub, CancellationToken)> {
         let nodes = lock(&self.0.nodes);

@@ -74,6 +74,12 @@ impl Oracle {
         lock(&self.0).failures.clone()
     }
 
+    /// Adds the failures of the oracle of another cluster in the same run.
+    pub(crate) fn adopt_failures(&self, other: &Oracle) {
+        let failures = other.failures();
+        lock(&self.0).failures.extend(failures);
+    }
+
     /// Reads the reference state as of the latest batch that any node has applied.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         query(&lock(&self.0).world)

@@ -19,7 +19,7 @@ use forge_hub::cluster::genesis;
 use forge_log::Log;
 use forge_network::Identity;
 use forge_projections::Command;
-use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT};
+use forge_projections::genesis::{ADMIN_KEY, Declared, Genesis, PROJECT};
 use forge_rule_simulations::START_MS;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -87,13 +87,27 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
 /// # Errors
 /// Fails if the genesis batch is not committed.
 pub async fn bootstrap(cluster: &Cluster, seed: u64) -> Result<(), String> {
+    bootstrap_at(cluster, seed, addresses(1), None).await
+}
+
+/// Like [`bootstrap`], with the addresses of node 1 and, for a declared cluster, what that needs.
+///
+/// # Errors
+/// Fails if the genesis batch is not committed.
+pub async fn bootstrap_at(
+    cluster: &Cluster,
+    seed: u64,
+    addresses: Addresses,
+    declared: Option<Declared>,
+) -> Result<(), String> {
     let log = cluster.log(1).ok_or("n1 is not running")?;
     let committed = cluster.committed(1).ok_or("n1 is not running")?;
     let log: Arc<dyn Log> = log;
     let genesis_config = Genesis {
-        addresses: addresses(1),
+        addresses,
         public_key: cluster.identity(1).public_key(),
         admin_key: forge_api::key::digest(&secret_of(ADMIN_KEY)),
+        declared,
     };
     let clock = clock::skewed(Instant::now(), Skew::default(), Arc::default(), SimRng::of(seed, "genesis"));
     genesis::found(&log, &committed, &genesis_config, &clock, &Registry).await.map_err(|e| e.to_string())
@@ -108,7 +122,7 @@ pub async fn admit(cluster: &Cluster, node: u64) -> Result<(), String> {
     let expires_at = Timestamp(START_MS + 86_400_000);
     admin(cluster, &format!("invite {node}"), NodeInvited { token_digest: token, expires_at }.into()).await?;
     let public_key = cluster.identity(node).public_key();
-    command(cluster, Command::AdmitNode { token, addresses: addresses(node), public_key }).await.map(drop)
+    command(cluster, Command::AdmitNode { token: Some(token), addresses: addresses(node), public_key }).await.map(drop)
 }
 
 /// Enrols the planned agents.

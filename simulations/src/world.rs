@@ -78,6 +78,10 @@ async fn run_simulation(plan: &Plan, options: Options) -> Report {
         crate::durability::run(plan, network, &oracle, &trace).await;
         return report(plan, &oracle, &trace, trace.now_us() / 1000);
     }
+    if options.declared {
+        crate::declared::run(plan, &oracle, &trace).await;
+        return report(plan, &oracle, &trace, trace.now_us() / 1000);
+    }
     let cluster = Cluster::new(plan, network.clone(), oracle.clone(), trace.clone());
     let mut tasks = JoinSet::new();
     if let Err(what) = run_scenario(plan, &cluster, &network, &oracle, &trace, &mut tasks).await {

@@ -77,7 +77,16 @@ impl ManualAgent {
         let first = next(&mut recv, &mut Assembler::new()).await;
         assert!(matches!(first, HubToAgent::Welcome(_)), "{first:?}");
         let chain = (stored.position, stored.chain);
-        ManualAgent { connection, control: send, agent: stored.agent, key, chain, cluster: stored.cluster, questions: Mutex::default(), _control: recv }
+        ManualAgent {
+            connection,
+            control: send,
+            agent: stored.agent,
+            key,
+            chain,
+            cluster: stored.cluster,
+            questions: Mutex::default(),
+            _control: recv,
+        }
     }
 
     /// Signs the hash chain up to and including an acknowledged result.

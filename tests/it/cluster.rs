@@ -72,7 +72,8 @@ async fn join_token_is_single_use() {
     let settings = Settings::default();
     let joined = init::join(&dir, &token.parse().expect("a token"), settings).await;
     assert!(matches!(joined, Err(InitError::Join(JoinError::Spent))), "{joined:?}");
-    assert!(!dir.exists(), "a rejected join left a data directory behind");
+    let left = std::fs::read_dir(&dir).expect("a directory").flatten().map(|entry| entry.file_name());
+    assert_eq!(Vec::from_iter(left), ["joining"], "a rejected join leaves only the mark of its attempt");
     let members = cluster.client().get("/v1/cluster").await.is(200).json()["members"].clone();
     assert_eq!(members.as_array().map(Vec::len), Some(2));
 }

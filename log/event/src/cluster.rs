@@ -51,10 +51,30 @@ pub struct NodeInvited {
     pub expires_at: Timestamp,
 }
 
+/// A token for a new node was revoked.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct NodeInviteRevoked {
+    /// The token's `node.invited` event.
+    pub invite: EventIndex,
+}
+
+/// The cluster was founded for this many nodes, and accepts no work until that many vote.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ClusterDeclared {
+    pub node_count: u32,
+}
+
+/// As many nodes vote as the cluster was founded for, so it accepts work from now on.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ClusterFormed {
+    pub voters: Vec<NodeId>,
+}
+
 /// A node became a member of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeAdmitted {
     pub node: NodeId,
+    /// The `node.invited` event of its token. `None` for the first node, and for one that has the cluster's secret.
     pub invite: Option<EventIndex>,
     pub addresses: Addresses,
     /// The Ed25519 key that authenticates the node on every connection.

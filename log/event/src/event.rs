@@ -337,4 +337,7 @@ events! { |e, index|
     LineageRecorded Fact "lineage.recorded" boxed { job(e.job) hidden(false) json(fields) }
     AgentClaimed Fact(SubmitJobs) "agent.claimed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     UserConsentSet Fact(SubmitJobs) "user.consent_set" { subject(e.user) project(OfUser(e.user)) json(fields) }
+    NodeInviteRevoked Fact(OperateCluster) "node.invite_revoked" { json(fields) }
+    ClusterDeclared Fact "cluster.declared" { json(fields) }
+    ClusterFormed Fact "cluster.formed" { json(fields) }
 }

@@ -43,6 +43,7 @@ pub struct Identity {
     key: SigningKey,
     pub(crate) certificate: CertificateDer<'static>,
     pub(crate) private_key: Arc<PrivatePkcs8KeyDer<'static>>,
+    pub(crate) alias: Option<Arc<Identity>>,
 }
 
 impl fmt::Debug for Identity {
@@ -68,7 +69,18 @@ impl Identity {
         let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&private_key, &rcgen::PKCS_ED25519);
         let params = rcgen::CertificateParams::new([TLS_NAME.to_owned()]).expect("the name is plain ASCII");
         let certificate = params.self_signed(&pair.expect("rcgen supports Ed25519 keys")).expect("the key can sign");
-        Identity { key, certificate: certificate.der().clone(), private_key: Arc::new(private_key) }
+        Identity { key, certificate: certificate.der().clone(), private_key: Arc::new(private_key), alias: None }
+    }
+
+    /// Adds a second key pair, which a server presents to those clients that ask for it by its [`server_name`].
+    ///
+    /// A client has to know a server's key before it connects, but a node's own key exists only once the node does. An
+    /// alias that is derived from a shared secret can be known in advance, and every node can present it.
+    ///
+    /// [`server_name`]: crate::server_name
+    #[must_use]
+    pub fn with_alias(self, alias: Identity) -> Identity {
+        Identity { alias: Some(Arc::new(alias)), ..self }
     }
 
     /// Reads a key file.

@@ -21,8 +21,10 @@ pub use accept::HandshakeLimit;
 pub use connection::{Connection, ConnectionEnd, StreamReceiver, StreamSender};
 pub use identity::{Identity, IdentityError, PublicKey, Signature, verify};
 pub use link::FRAME_BYTES_MAX;
-pub use link::{FrameReceiver, FrameSender, INBOX_LINKS_MAX, Inbox, Incoming, Link, LinkKind, Peer, Transport};
+pub use link::{
+    FrameReceiver, FrameSender, INBOX_LINKS_MAX, Inbox, Incoming, JoinTransport, Link, LinkKind, Peer, Transport,
+};
 pub use quic::{Directory, QuicTransport};
 pub use settings::{ConnectionSettings, ROUND_TRIP_MAX, round_trips};
 pub use socket::bind_endpoint;
-pub use tls::{TLS_NAME, application_protocol, crypto_provider, install_crypto_provider, peer_key};
+pub use tls::{TLS_NAME, application_protocol, crypto_provider, install_crypto_provider, peer_key, server_name};

@@ -160,3 +160,13 @@ pub trait Transport: Send + Sync + 'static {
         Vec::new()
     }
 }
+
+/// Opens [`LinkKind::Join`] links by address, to nodes that need not be members. Simulations provide their own
+/// implementation.
+pub trait JoinTransport: Send + Sync + 'static {
+    /// Opens a join link to the node that has the key `pin`, as its own or as an [alias](crate::Identity::with_alias).
+    ///
+    /// # Errors
+    /// If no node with that key responds at `address`, or `Unsupported` if the node has another cluster format.
+    fn join<'a>(&'a self, address: &'a str, pin: PublicKey) -> BoxFuture<'a, io::Result<Link>>;
+}

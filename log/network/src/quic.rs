@@ -5,11 +5,11 @@ use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
 use crate::greeting::Versions;
 use crate::identity::{Identity, PublicKey};
-use crate::link::{INBOX_LINKS_MAX, Inbox, Link, LinkKind, Transport};
+use crate::link::{INBOX_LINKS_MAX, Inbox, JoinTransport, Link, LinkKind, Transport};
 use crate::settings::{ConnectionSettings, round_trips};
 use crate::socket::bind_endpoint;
 use crate::tcp::{Stalls, TcpAcceptor, TcpDialer};
-use crate::tls::TLS_NAME;
+use crate::tls::server_name;
 use forge_event::{NodeId, Version};
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_ok};
@@ -148,15 +148,6 @@ impl QuicTransport {
         Box::pin(self.tcp.clone().run(listener))
     }
 
-    /// Opens a join link to the node with key `pin`, which need not be in the directory.
-    ///
-    /// # Errors
-    /// If no node with that key responds at `address`, or `Unsupported` if the node has another cluster format.
-    pub async fn join(&self, address: &str, pin: PublicKey) -> io::Result<Link> {
-        let connection = self.dialer.connect(address, pin).await?;
-        open(&connection, LinkKind::Join).await
-    }
-
     /// Closes every connection, breaking all links.
     pub fn close(&self) {
         self.dialer.endpoint.close(VarInt::from_u32(0), b"shutting down");
@@ -167,6 +158,19 @@ impl QuicTransport {
     pub async fn shutdown(&self) {
         self.close();
         let _ = timeout(CLOSE_DEADLINE, self.dialer.endpoint.wait_idle()).await;
+    }
+
+    /// Like [`QuicTransport::shutdown`], but also frees the address at once, so that it can be bound again. Otherwise
+    /// it stays bound until the endpoint's tasks have ended.
+    pub async fn release(&self) {
+        self.shutdown().await;
+        // An endpoint lets go of its socket only in exchange for another, and keeps the one before that as well.
+        for _ in 0..2 {
+            let replacement = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));
+            if let Err(error) = replacement.and_then(|socket| self.dialer.endpoint.rebind(socket)) {
+                tracing::debug!(%error, "failed to release the address for peers");
+            }
+        }
     }
 
     /// Requests the connection to a peer, connecting first if necessary.
@@ -243,7 +247,7 @@ impl Dialer {
             let mut attempts = Vec::new();
             let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
             for socket in lookup_host(address).await? {
-                match self.endpoint.connect_with(config.clone(), socket, TLS_NAME) {
+                match self.endpoint.connect_with(config.clone(), socket, &server_name(&pin)) {
                     Ok(connecting) => attempts.push(connecting),
                     Err(error) => last_error = io::Error::other(error),
                 }
@@ -286,6 +290,12 @@ impl Transport for QuicTransport {
             let connection = connection?.await.unwrap_or_else(|_| Err(io::ErrorKind::NotConnected.into()))?;
             open(&connection, kind).await
         })
+    }
+}
+
+impl JoinTransport for QuicTransport {
+    fn join<'a>(&'a self, address: &'a str, pin: PublicKey) -> BoxFuture<'a, io::Result<Link>> {
+        Box::pin(async move { open(&self.dialer.connect(address, pin).await?, LinkKind::Join).await })
     }
 }
 

@@ -6,15 +6,21 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
 use std::sync::{Arc, LazyLock};
 
-/// The server name that clients send. Servers ignore it.
+/// The name in every certificate. A client that sends it as the server name gets the server's own key.
 pub const TLS_NAME: &str = "forge";
 /// The DER prefix of an Ed25519 SubjectPublicKeyInfo. Source: RFC 8410, section 4.
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+
+/// Returns the server name with which a client asks for `key`. A server that lacks that key presents its own.
+pub fn server_name(key: &PublicKey) -> String {
+    format!("key-{}.{TLS_NAME}", forge_event::digest::hex(&key[..8]))
+}
 
 /// Chooses the cryptography of this process's HTTP clients, unless that has been done. reqwest requires it.
 pub fn install_crypto_provider() {
@@ -29,8 +35,8 @@ pub fn crypto_provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
         let defaults = ring::default_provider();
-        // A rustls server chooses P-384 whenever both sides have it, whatever their order. That takes another round trip,
-        // and ring computes it far more slowly.
+        // A rustls server chooses P-384 whenever both sides have it, whatever their order. That takes another round
+        // trip, and ring computes it far more slowly.
         Arc::new(CryptoProvider { kx_groups: vec![ring::kx_group::X25519, ring::kx_group::SECP256R1], ..defaults })
     });
     &PROVIDER
@@ -50,8 +56,7 @@ impl Identity {
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::new(KeyVerifier { pins: None }))
-            .with_single_cert(vec![self.certificate.clone()], self.private_key.clone_key().into())
-            .expect("the certificate matches the key");
+            .with_cert_resolver(Arc::new(KeyResolver::of(self)));
         tls.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         tls.max_early_data_size = 0;
         // Disable session resumption so that every connection authenticates its key.
@@ -96,6 +101,35 @@ pub(crate) fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKe
     let info = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
     let key = info.as_ref().strip_prefix(&SPKI_PREFIX).and_then(|key| key.try_into().ok());
     key.ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))
+}
+
+/// Chooses between a server's own certificate and that of its alias.
+#[derive(Debug)]
+struct KeyResolver {
+    own: Arc<CertifiedKey>,
+    /// The alias's server name and certificate.
+    alias: Option<(String, Arc<CertifiedKey>)>,
+}
+
+impl KeyResolver {
+    fn of(identity: &Identity) -> KeyResolver {
+        let certified = |identity: &Identity| {
+            let chain = vec![identity.certificate.clone()];
+            let certified = CertifiedKey::from_der(chain, identity.private_key.clone_key().into(), crypto_provider());
+            Arc::new(certified.expect("the certificate matches the key"))
+        };
+        let alias = identity.alias.as_deref().map(|alias| (server_name(&alias.public_key()), certified(alias)));
+        KeyResolver { own: certified(identity), alias }
+    }
+}
+
+impl ResolvesServerCert for KeyResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        match &self.alias {
+            Some((name, alias)) if hello.server_name() == Some(name) => Some(alias.clone()),
+            _ => Some(self.own.clone()),
+        }
+    }
 }
 
 /// Accepts certificates by their Ed25519 key.

@@ -30,8 +30,10 @@ pub enum Command {
     Fact(Fact),
     /// An agent redeems its enrolment token. Becomes `agent.enrolled`.
     Enrol { token: Digest, public_key: [u8; 32] },
-    /// A node redeems its invite. Becomes `node.admitted` with the next node id.
-    AdmitNode { token: Digest, addresses: Addresses, public_key: [u8; 32] },
+    /// A node joins. Becomes `node.admitted` with the next node id.
+    ///
+    /// `token` is the digest of its invite, or `None` if the sender has checked that the node has the cluster's secret.
+    AdmitNode { token: Option<Digest>, addresses: Addresses, public_key: [u8; 32] },
     /// An agent connected to a node. Becomes `agent.joined` with the next epoch.
     Join {
         agent: AgentId,

@@ -88,6 +88,9 @@ pub enum Rejection {
     /// The hub's disk is almost full, and the remaining space is reserved for deletions.
     #[error("the hub's disk is full; see `forge blob list --by-job`, and delete jobs or free other space")]
     DiskFull,
+    /// A declared cluster has been founded, but some of its nodes do not vote yet.
+    #[error("the cluster is still forming, and accepts work once all of its nodes have joined; try again")]
+    Forming,
     /// The change would lose the quorum.
     #[error("{detail}")]
     QuorumAtRisk { detail: String },

@@ -33,14 +33,25 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         | Event::ClockRead(_)
         | Event::StorageChanged(_)
         | Event::NodeInvited(_)
-        | Event::NodeAdmitted(_)
+        | Event::NodeInviteRevoked(_)
+        | Event::ClusterDeclared(_)
+        | Event::ClusterFormed(_)
         | Event::NodeMoved(_)
         | Event::NodeRemoved(_)
         | Event::NodeLost(_)
         | Event::LogPruned(_)
         | Event::SegmentArchived(_) => world.cluster.admit(event, at, world.head.events),
+        Event::NodeAdmitted(e) => {
+            if let Some(index) = e.invite {
+                let (_, invite) = world.cluster.invite_at(index).ok_or(Rejection::TokenUnknown)?;
+                world.check_node_invite(invite, at)?;
+            }
+            world.cluster.admit(event, at, world.head.events)
+        }
         Event::RulesFaulted(e) => super::faults::admit(world, e),
         Event::UpgradeStarted(e) => super::upgrades::admit(world, e),
+        // The facts above are about the nodes themselves. All others wait until a declared cluster has its nodes.
+        _ if world.cluster.is_forming() => Err(Rejection::Forming),
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) => world.tenants.admit(fact),
         Event::KeyCreated(_)

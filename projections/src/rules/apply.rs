@@ -24,7 +24,13 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         world.working_on(job);
     }
     match event {
-        Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
+        Event::NodeInvited(e) => world.cluster.add_invite(e, now.index, by.and_then(|by| by.key)),
+        Event::NodeInviteRevoked(_)
+        | Event::ClusterDeclared(_)
+        | Event::ClusterFormed(_)
+        | Event::NodeAdmitted(_)
+        | Event::NodeMoved(_)
+        | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now);
         }
         Event::LeaderStarted(_) | Event::LeaderResumed(_) => {

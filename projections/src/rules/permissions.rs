@@ -54,6 +54,8 @@ fn permission_for(fact: &Fact) -> Option<Permission> {
         Event::KeyCreated(e) if is_from_hub && e.scopes.contains(&Scope::ClusterAdmin) => None,
         Event::KeyCreated(e) if e.project.is_none() => Some(Permission::OperateCluster),
         Event::KeyCreated(e) if e.user.is_none() => Some(Permission::ManageUsers),
+        // A node that returns with an empty disk replaces its former self.
+        Event::NodeRemoved(_) if is_from_hub => None,
         // The hub deletes what has expired, and closes a job whose client has vanished.
         Event::BlobDeleted(_) | Event::JobDeleted(_) if is_from_hub => None,
         Event::JobChanged(e) if is_from_hub && e.changes == [JobChange::Closed] => None,

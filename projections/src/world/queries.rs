@@ -6,12 +6,15 @@
 use super::World;
 use crate::adapter::{Adapter, Adapters, Consent, Reducer};
 use crate::agents::AgentState;
+use crate::cluster::Invite;
 use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::{BoundStage, Job};
+use crate::rejection::Rejection;
 use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
+use forge_event::Timestamp;
 use forge_event::signing::Question;
 use forge_event::{
     AgentId, Checks, CommandConsent, Credits, Digest, Event, EventIndex, Features, JobId, JobSubmitted, LeaseId,
@@ -62,6 +65,21 @@ pub fn job_of(index: EventIndex, event: &Event) -> Option<JobId> {
 }
 
 impl World {
+    /// Checks that a node can join with an invite at the date `at`.
+    ///
+    /// A node receives all data and the CA's key, so its token works only for as long as the API key that created it.
+    /// Removing a person revokes their keys, and so ends their tokens too.
+    ///
+    /// # Errors
+    /// [`Rejection::EnrolmentSpent`] if a node has used it, and [`Rejection::TokenUnknown`] if it has ended otherwise.
+    pub fn check_node_invite(&self, invite: &Invite, at: Timestamp) -> Result<(), Rejection> {
+        let creator = invite.created_with.and_then(|key| self.tenants.key(key));
+        if at >= invite.expires_at || !creator.is_some_and(|key| key.is_live(at)) {
+            return Err(Rejection::TokenUnknown);
+        }
+        if invite.spent.is_some() { Err(Rejection::EnrolmentSpent) } else { Ok(()) }
+    }
+
     /// Returns whether a lease or a job's deadline is running, so that it matters how long a leader has been at work.
     pub fn has_running_timers(&self) -> bool {
         self.scheduler.leases().next_deadline().is_some() || self.jobs.next_deadline(self.cluster.timeline()).is_some()

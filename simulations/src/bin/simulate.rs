@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 const USAGE: &str = "simulate [--seeds N] [--first SEED] [--twice N] [--threads N] [--seed SEED [--trace FILE]] [--no-faults] [--plan] \
-     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--liveness] [--cuts] [--wide-area] [--upgrade] [--durability] [--churn] [--verbose]";
+     [--until INVARIANT] [--long-shards [MINUTES]] [--hub-faults] [--liveness] [--cuts] [--wide-area] [--upgrade] [--durability] [--declared] [--churn] [--verbose]";
 
 /// The number of panics on any thread. The hub survives those of its tasks, so no invariant would notice them.
 static PANIC_COUNT: AtomicUsize = AtomicUsize::new(0);
@@ -59,6 +59,7 @@ fn arguments() -> Result<Arguments, String> {
                 parsed.options.long_shards = Some(minutes.map_or(Ok(LongShards::SHORTEST), LongShards::of_minutes)?);
             }
             "--durability" => parsed.options.durability = true,
+            "--declared" => parsed.options.declared = true,
             "--hub-faults" => parsed.options.hub_faults = true,
             "--liveness" => parsed.options.liveness = true,
             "--cuts" => parsed.options.cuts = true,

@@ -37,7 +37,9 @@ mod ledger_zero;
 mod long_shards_run_once;
 mod majority_makes_progress;
 mod no_resumed_lease_recomputed;
+mod no_second_cluster;
 mod no_success_lost;
+mod no_write_lost;
 mod nodes_stay_up;
 mod one_final_result;
 mod one_outcome_per_task;
@@ -147,6 +149,11 @@ pub enum Observation<'a> {
     Recovered { node: u64, term: u64 },
     /// A node stopped unexpectedly or failed to start.
     Halted { node: u64, reason: String },
+    /// A host of a declared cluster has decided to found it, while these other hosts have data.
+    Founding { host: usize, hosts_with_data: &'a [usize] },
+    /// The writes that a declared cluster has acknowledged, and those in its log at the end. A majority of the disks
+    /// has survived throughout.
+    Writes { acknowledged: &'a [String], logged: &'a BTreeSet<String> },
     /// Something failed to finish during lasting faults, although a majority of the nodes was sound and connected.
     NoProgress { what: String },
     /// A node's status was still wrong long after the faults had begun.
@@ -250,6 +257,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(every_job_ends::EveryJobEnds),
         Box::new(majority_makes_progress::MajorityMakesProgress),
         Box::new(status_is_true::StatusIsTrue),
+        Box::new(no_second_cluster::NoSecondCluster),
+        Box::new(no_write_lost::NoWriteLost),
     ]
 }
 

@@ -86,3 +86,11 @@ fn cluster_works_and_status_is_true_while_the_leaders_disk_hangs() {
     assert_eq!(report.failures, vec![], "an invariant failed");
     assert_eq!((report.leader_changes, report.succeeded), (1, 1), "{report:?}");
 }
+
+#[test]
+fn declared_cluster_forms_again_after_its_founder_is_wiped_and_replaces_lost_disks() {
+    let report = run_seed(15, Options { declared: true, ..Options::default() });
+    assert_eq!(report.failures, vec![], "an invariant failed");
+    assert_eq!(report.workloads.get("cluster founded"), Some(&2), "{report:?}");
+    assert!(report.workloads["node joined"] > 2, "no node was replaced: {report:?}");
+}

@@ -10,7 +10,12 @@ use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT, first_batch};
 
 /// Returns the facts that found a cluster with the default prices, the default project and an admin key.
 pub fn genesis(adapters: &dyn Adapters) -> Vec<Fact> {
-    let genesis = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"admin") };
+    let genesis = Genesis {
+        addresses: Addresses::default(),
+        public_key: [1; 32],
+        admin_key: Digest::of(b"admin"),
+        declared: None,
+    };
     first_batch(&genesis, Timestamp(0), [0; 32], adapters).expect("genesis is valid").facts
 }
 

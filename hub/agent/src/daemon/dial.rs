@@ -1,7 +1,7 @@
 //! Connects to the nearest node: over UDP if that works, and otherwise through a WebSocket on its REST port.
 
 use forge_client::cause_of;
-use forge_network::{ConnectionSettings, Identity, TLS_NAME, bind_endpoint, round_trips, tunnel};
+use forge_network::{ConnectionSettings, Identity, bind_endpoint, round_trips, server_name, tunnel};
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, KEEP_ALIVE_MS, attempt_streams_max};
 use forge_protocol::{CloseCode, HubAddress, TUNNEL_PATH};
 use futures::future::{ok, ready, select_ok};
@@ -72,7 +72,7 @@ fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
         quinn::ConnectionError::ConnectionClosed(close)
             if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED =>
         {
-            " (the node there is running, but has no leader, no working disk or no room for more agents)"
+            " (the node there is running, but is still joining, or has no leader, no working disk or no room for more agents)"
         }
         _ => "",
     }
@@ -150,8 +150,9 @@ impl Dialer {
     async fn dial(
         &self,
         config: &ClientConfig,
-        HubAddress { address, url, .. }: &HubAddress,
+        HubAddress { address, url, public_key }: &HubAddress,
     ) -> Result<Connection, DialError> {
+        let config = &Tls { config, server_name: server_name(public_key) };
         match (address.is_empty(), url.is_empty()) {
             // A node without a UDP address is reached only by tunnel, and one without a URL only by UDP.
             (true, _) => return self.tunnel(config, url).await,
@@ -188,7 +189,7 @@ impl Dialer {
     }
 
     /// Connects to whichever of a name's IP addresses responds first.
-    async fn udp(&self, config: &ClientConfig, address: &str) -> Result<Connection, DialError> {
+    async fn udp(&self, config: &Tls<'_>, address: &str) -> Result<Connection, DialError> {
         let unresolved = |source| DialError::Resolve { address: address.into(), source };
         let dial = async {
             let attempts = Vec::from_iter(tokio::net::lookup_host(address).await.map_err(unresolved)?.map(|to| {
@@ -206,7 +207,7 @@ impl Dialer {
     }
 
     /// Connects through a WebSocket at `url`, and spawns the task that carries the connection's datagrams.
-    async fn tunnel(&self, config: &ClientConfig, url: &str) -> Result<Connection, DialError> {
+    async fn tunnel(&self, config: &Tls<'_>, url: &str) -> Result<Connection, DialError> {
         let failed = |cause| DialError::Tunnel { url: url.into(), cause };
         let dial = async {
             let (sink, messages) = websocket(url).await.map_err(failed)?.split();
@@ -274,14 +275,15 @@ async fn close(endpoint: &Endpoint) {
     endpoint.wait_idle().await;
 }
 
+/// The keys that a handshake accepts, and the name of the one that it asks for.
+struct Tls<'a> {
+    config: &'a ClientConfig,
+    server_name: String,
+}
+
 /// Performs the QUIC handshake. `name` identifies the node in errors.
-async fn handshake(
-    from: &Endpoint,
-    config: &ClientConfig,
-    to: SocketAddr,
-    name: &str,
-) -> Result<Connection, DialError> {
-    let connecting = from.connect_with(config.clone(), to, TLS_NAME);
+async fn handshake(from: &Endpoint, tls: &Tls<'_>, to: SocketAddr, name: &str) -> Result<Connection, DialError> {
+    let connecting = from.connect_with(tls.config.clone(), to, &tls.server_name);
     let connecting = connecting.map_err(|source| DialError::Connect { address: name.into(), source })?;
     connecting.await.map_err(|source| DialError::Connection { address: name.into(), source })
 }

@@ -102,7 +102,7 @@ impl Fleet {
                 let _ = fs::remove_dir(data);
             }
         }
-        let enrolled = save(response?, token.hubs.clone(), data)?;
+        let enrolled = save(response?, &token, token.hubs.clone(), data)?;
         Stored::add_addresses(data, &token)?;
         Ok(enrolled)
     }
@@ -150,7 +150,7 @@ impl Fleet {
             round += 1;
         };
         if earlier.is_none_or(|earlier| earlier.agent != response.agent) {
-            let Enrolled { agent, provider } = save(response, hubs, data)?;
+            let Enrolled { agent, provider } = save(response, token, hubs, data)?;
             tracing::info!(%agent, %provider, "enrolled");
         }
         Ok(())
@@ -165,13 +165,19 @@ fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
 }
 
 /// Writes the state of a new agent. The `dialled` addresses are saved if the response lists none.
-fn save(response: forge_protocol::Enrolled, dialled: Vec<HubAddress>, data: &Path) -> Result<Enrolled, EnrolError> {
+fn save(
+    response: forge_protocol::Enrolled,
+    token: &Token,
+    dialled: Vec<HubAddress>,
+    data: &Path,
+) -> Result<Enrolled, EnrolError> {
     let forge_protocol::Enrolled { agent, provider, cluster, hubs } = response;
     let hubs = if hubs.is_empty() { dialled } else { hubs };
     Stored {
         agent,
         provider,
         cluster,
+        cluster_alias: if token.cluster == cluster { None } else { Some(token.cluster) },
         hubs,
         fallback_url: None,
         incarnation: EventIndex(0),

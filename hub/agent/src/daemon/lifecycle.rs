@@ -39,8 +39,8 @@ pub struct RunOptions {
     pub queued_for: Option<Duration>,
     /// The time after its start by which the agent must have exited.
     pub time_limit: Option<Duration>,
-    /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and otherwise
-    /// as long as they need.
+    /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and
+    /// otherwise as long as they need.
     pub drain_timeout: Option<Duration>,
 }
 
@@ -168,7 +168,7 @@ impl Fleet {
 fn needs_enrolment(data: &Path, token: Option<&Token>) -> Result<bool, RunError> {
     match (Stored::load(data), token) {
         (_, Some(token)) if token.kind != TokenKind::Agent => Err(EnrolError::NodeToken.into()),
-        (Ok(stored), Some(token)) if stored.cluster != token.cluster => Err(RunError::OtherCluster(data.into())),
+        (Ok(stored), Some(token)) if !stored.is_of_cluster(token) => Err(RunError::OtherCluster(data.into())),
         // An agent that has lost its key enrols anew, if there is a token to do so with.
         (Ok(_), token) => Ok(token.is_some() && !data.join(KEY_FILE).exists()),
         (Err(StoreError::NotEnrolled { .. }), Some(_)) => Ok(true),

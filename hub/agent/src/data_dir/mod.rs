@@ -38,6 +38,8 @@ pub struct Stored {
     pub provider: ProviderId,
     /// The cluster ID.
     pub cluster: Digest,
+    /// What the agent's token called the cluster, if the token was made before the cluster had its ID.
+    pub cluster_alias: Option<Digest>,
     /// Known hubs.
     pub hubs: Vec<HubAddress>,
     /// A URL from the token that the cluster does not advertise, such as that of a reverse proxy.
@@ -55,6 +57,7 @@ struct AgentFile {
     agent: String,
     provider: String,
     cluster: String,
+    cluster_alias: Option<String>,
     incarnation: u64,
     position: u64,
     chain: String,
@@ -97,12 +100,18 @@ impl Stored {
             agent: file.agent.parse().map_err(|error| damaged(format!("{error}")))?,
             provider: file.provider.parse().map_err(|error| damaged(format!("{error}")))?,
             cluster: Digest(parse_hex(&file.cluster)?),
+            cluster_alias: file.cluster_alias.as_deref().map(parse_hex).transpose()?.map(Digest),
             hubs: hubs.collect::<Result<_, _>>()?,
             fallback_url: file.fallback_url.clone(),
             incarnation: EventIndex(file.incarnation),
             position: file.position,
             chain: parse_hex(&file.chain)?,
         })
+    }
+
+    /// Returns whether a token is for the cluster of this agent.
+    pub fn is_of_cluster(&self, token: &Token) -> bool {
+        token.cluster == self.cluster || Some(token.cluster) == self.cluster_alias
     }
 
     /// Returns `hubs`, followed by an entry for the fallback URL. That entry has a UDP address too, so that the URL is
@@ -118,8 +127,8 @@ impl Stored {
         all
     }
 
-    /// Adds a token's addresses to `agent.toml`, so that a new token leads an agent to a hub that has moved. The token's
-    /// keys are ignored, because it may predate the removal of a node.
+    /// Adds a token's addresses to `agent.toml`, so that a new token leads an agent to a hub that has moved. The
+    /// token's keys are ignored, because it may predate the removal of a node.
     pub(crate) fn add_addresses(folder: &Path, token: &Token) -> Result<(), StoreError> {
         let before = Stored::load(folder)?;
 
@@ -154,6 +163,7 @@ impl Stored {
             agent: self.agent.to_string(),
             provider: self.provider.to_string(),
             cluster: self.cluster.hex(),
+            cluster_alias: self.cluster_alias.map(|alias| alias.hex()),
             incarnation: self.incarnation.0,
             position: self.position,
             chain: hex(&self.chain),
@@ -195,6 +205,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("create a temporary directory");
         assert!(matches!(Stored::load(folder.path()), Err(StoreError::NotEnrolled { .. })));
         let stored = Stored {
+            cluster_alias: Some(Digest([4; 32])),
             agent: AgentId(37),
             provider: ProviderId(12),
             cluster: Digest([3; 32]),

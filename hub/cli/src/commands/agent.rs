@@ -231,6 +231,7 @@ async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&To
     if cluster.map(|cluster| cluster.hex()) != Some(hub.cluster) {
         return Err(Failure::usage("the current context is for another hub than the agent's").with_fix(FIX));
     }
+    session.warn_of_other_keys().await;
     config.commands.projects.push(CommandConsent::owner_entry(user));
     session.client.set_retry_policy(RetryPolicy::Unlimited);
     Ok(session)

@@ -106,7 +106,7 @@ async fn check_connectivity(
     let unusable =
         |summary: String, remedy| vec![Check { subject: Subject::Scratch, finding: Finding::error(summary, remedy) }];
     match (data.map(|data| (data, Stored::load(data))), token) {
-        (Some((data, Ok(stored))), Some(token)) if stored.cluster != token.cluster => unusable(
+        (Some((data, Ok(stored))), Some(token)) if !stored.is_of_cluster(&token) => unusable(
             format!("{} belongs to another cluster than the token", data.display()),
             "choose another data directory",
         ),

@@ -2,6 +2,7 @@
 
 use super::service;
 use crate::arguments::global::Global;
+use crate::local::declared;
 use crate::local::dev::{Dev, DevOptions};
 use crate::local::hub::{self, InitFlags, RunFlags};
 use crate::local::installed::Program;
@@ -17,7 +18,7 @@ use forge_client::Request;
 use forge_hub::cluster::join::JoinError;
 use forge_hub::node::admin_key;
 use forge_hub::node::config::NodeFile;
-use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE};
+use forge_hub::node::data_dir::{self, ADMIN_KEY_FILE, CA_FILE};
 use forge_hub::node::init::InitError;
 use forge_hub::node::recover::{self, RecoverError};
 use forge_projections::genesis::DEFAULT_PROJECT;
@@ -41,6 +42,10 @@ Without --advertise, it follows this machine's IP address.
 Examples:
   forge hub start
   forge hub start --advertise hub.example.org --data /srv/forge
+
+For a cluster that forms by itself, run the same command on every node, with a secret from
+`forge hub secrets`. A node that has lost its disk then replaces its former self:
+  forge hub start --data /srv/forge --nodes hub1,hub2,hub3 --secret-file nodes.env
 
 After all nodes have moved, start each with its own new address and those of the others:
   forge hub start --data DIR --listen 10.1.0.1:7400 --peer 10.1.0.2,10.1.0.3
@@ -75,7 +80,12 @@ pub enum HubVerb {
         no_create: bool,
         #[command(flatten)]
         flags: RunFlags,
+        #[command(flatten)]
+        declared: declared::DeclaredFlags,
     },
+    /// Generate the secrets for a cluster whose nodes all start with the same command
+    #[command(after_help = declared::SECRETS_HELP)]
+    Secrets(declared::SecretsOptions),
     /// Like `start`, but as a user service, which survives logout and reboot
     #[command(after_help = "It needs systemd, but not root. Stop a hub that runs in a terminal first.")]
     Install {
@@ -272,7 +282,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::next_steps(global.format, &next);
             Ok(0)
         }
-        HubVerb::Start { data, no_create, flags } => start(global, data, no_create, flags),
+        HubVerb::Start { data, no_create, flags, declared } => start(global, data, no_create, flags, declared),
+        HubVerb::Secrets(options) => declared::write_secrets(global, &options),
         HubVerb::Install { data, addresses, name } => service::install_hub(global.format, &name, data, addresses),
         HubVerb::Recover { data, force_i_understand } => {
             let recovered = block(recover::recover(&data, force_i_understand))?.map_err(recover_failure)?;
@@ -292,19 +303,35 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
     }
 }
 
-/// Runs the node in `data`, after creating a team's hub there if there is none and that is allowed.
-fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: RunFlags) -> CommandResult {
+/// Runs the node in `data`. If there is none and that is allowed, first creates a node of the declared cluster, or else
+/// a team's hub.
+fn start(
+    global: &Global,
+    data: Option<PathBuf>,
+    no_create: bool,
+    mut flags: RunFlags,
+    declared: declared::DeclaredFlags,
+) -> CommandResult {
     let data = match data {
         Some(data) => data,
         None => team::default_directory()?,
     };
+    let declared = declared.read()?;
     // A team's hub always has the cluster name `TEAM`. Any other name means that an operator initialised the node.
     let is_from_init = NodeFile::load(&data).is_ok_and(|file| file.cluster_name != TEAM);
-    let is_for_team = !no_create && !is_from_init;
+    let is_for_team = !no_create && !is_from_init && declared.is_none();
     // A cluster's operator needs to see elections and membership changes. A team's hub logs only warnings, so that the
     // printed instructions for joining it stay visible.
     init_logging(if is_for_team { "warn" } else { "info" }, global.verbose);
-    if is_for_team {
+    if let Some((names, secret)) = declared {
+        if !no_create && data_dir::is_vacant(&data) {
+            let created = block(declared::create_node(&data, &names, secret.clone(), &flags))?;
+            if created.map_err(init_failure)? == declared::Creation::Interrupted {
+                return Ok(0);
+            }
+        }
+        flags.declaration = Some(names.with_secret(secret));
+    } else if is_for_team {
         team::check_not_missing(&data)?;
         block(hub::create_if_missing(&data, &mut flags))?.map_err(init_failure)?;
     }
@@ -344,6 +371,7 @@ pub(super) fn init_failure(error: anyhow::Error) -> Failure {
     match error.downcast_ref::<InitError>() {
         Some(InitError::Join(JoinError::Spent)) => Failure::new(AUTH, "enrolment_spent", detail),
         Some(InitError::Join(JoinError::Unknown)) => Failure::new(AUTH, "token_unknown", detail),
+        Some(InitError::Join(JoinError::CannotReplace { .. })) => Failure::new(CONFLICT, "quorum_at_risk", detail),
         Some(InitError::Join(JoinError::NoLeader)) => Failure::new(UNAVAILABLE, "no_leader", detail),
         Some(InitError::Join(JoinError::Link(_)) | InitError::Unreachable(_)) => {
             Failure::new(UNAVAILABLE, "unreachable", detail)

@@ -120,7 +120,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     };
     if let Some(token) = token
         && let Ok(stored) = Stored::load(&data)
-        && token.cluster != stored.cluster
+        && !stored.is_of_cluster(token)
     {
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
             .with_fix("add a second service with `--name NAME`, or run `forge uninstall agent` first"));

@@ -10,6 +10,7 @@ use crate::terminal::{stdio, systemd};
 use anyhow::{Context, Result};
 use bytesize::ByteSize;
 use forge_hub::budget::WorkMemory;
+use forge_hub::cluster::secret::Declaration;
 use forge_hub::node::certificates::CaFiles;
 use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT, TlsConfig};
 use forge_hub::node::data_dir::{self, RecoveryAdvice};
@@ -120,6 +121,8 @@ pub struct RunFlags {
     /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
     #[arg(long, value_name = "SIZE", value_parser = work_memory)]
     pub work_memory: Option<WorkMemory>,
+    #[arg(skip)]
+    pub declaration: Option<Declaration>,
 }
 
 impl ListenFlags {
@@ -182,6 +185,8 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
             })
         }
         Some(token) => {
+            // Even a mistyped token shows that this directory is not meant for a new hub.
+            data_dir::begin_joining(data)?;
             let token: Token = token.parse().context("invalid join token")?;
             let node = init::join(data, &token, settings).await?.to_string();
             Ok(Initialized { node, cluster: None, data: data.into(), admin_key: None, ca })
@@ -216,6 +221,7 @@ pub fn settings(data: &Path, flags: &RunFlags) -> Result<NodeFile> {
     file.advertise_peers = flags.addresses.advertise_peers.clone().or(file.advertise_peers);
     file.peers.extend_from_slice(&flags.peer);
     file.tls = flags.tls.apply_to(file.tls);
+    file.declaration = flags.declaration.clone();
     file.limits.work_memory_bytes = flags.work_memory.or(file.limits.work_memory_bytes);
     Ok(file)
 }

@@ -3,6 +3,7 @@
 mod address;
 pub mod agent;
 pub mod dashboard;
+pub mod declared;
 pub mod demo;
 pub mod dev;
 mod export_file;

@@ -3,7 +3,7 @@
 use super::address::Network;
 use crate::session::contexts::Contexts;
 use crate::session::invitation::{self, Invitation, TEAM};
-use crate::terminal::fail::{Failure, UNAVAILABLE};
+use crate::terminal::fail::{CONFLICT, Failure, UNAVAILABLE};
 use crate::terminal::output;
 use anyhow::Context;
 use forge_api::project::{NewKey, Project};
@@ -11,7 +11,7 @@ use forge_api::requests::{KeyRequest, ProjectChangeRequest};
 use forge_api::user::{User, UserChangeRequest};
 use forge_client::Request;
 use forge_event::{Scope, UserId};
-use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE, holds_a_node};
+use forge_hub::node::data_dir::{ADMIN_KEY_FILE, CA_FILE, has_tried_to_join, holds_a_node};
 use forge_hub::node::init::{self, Settings};
 use forge_projections::genesis::PROJECT;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,8 +28,15 @@ pub fn default_directory() -> Result<PathBuf, Failure> {
         .join("forge/hub"))
 }
 
-/// Fails if `data` had a hub and has none now, so that a disk that is not mounted does not lead to a second hub.
+/// Fails if `data` has no hub but is meant for an existing one, so that neither a failed join nor a disk that is not
+/// mounted leads to a second hub.
 pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
+    if has_tried_to_join(data) {
+        let detail = format!("{} was meant to join a cluster, but has not joined it", data.display());
+        return Err(Failure::new(CONFLICT, "join_unfinished", detail)
+            .with_fix("repeat `forge hub init --join` or, for a declared cluster, pass `--nodes` and its secret")
+            .with_fix("to create a new hub there instead, first delete the directory"));
+    }
     if holds_a_node(data) {
         return Ok(());
     }

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// The name of the provider that stands for a team's own machines, and of the context for its hub.
-pub const TEAM: &str = "team";
+pub const TEAM: &str = forge_projections::genesis::TEAM;
 const PREFIX: &str = "fi_";
 /// Timeout for finding out who has issued the certificate of a URL.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

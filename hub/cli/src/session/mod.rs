@@ -11,7 +11,9 @@ use crate::terminal::notices::Notices;
 use crate::terminal::output::{self, Column};
 use contexts::Context;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
+use forge_api::project::Key;
 use forge_client::{Body, Client, Config, Request, RetryPolicy};
+use forge_event::KeyId;
 use forge_event::{Digest, Timestamp, UserId};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -31,6 +33,8 @@ pub struct Session {
     pub client: Client,
     pub global: Global,
     pub notices: Arc<Notices>,
+    /// The ID of the API key, unless there is none or it is malformed.
+    key_id: Option<KeyId>,
 }
 
 impl Session {
@@ -66,7 +70,30 @@ impl Session {
         if std::env::var_os("FORGE_WAIT_FOR_HUB").is_some_and(|value| value == "1") {
             client.set_retry_policy(RetryPolicy::Unlimited);
         }
-        Ok(Session { client, global, notices })
+        let key_id = context.key.as_deref().and_then(|key| Some(forge_api::key::parse(key).ok()?.id));
+        Ok(Session { client, global, notices, key_id })
+    }
+
+    /// Tells a person about the other keys of their user, whose holders can do all that they can.
+    ///
+    /// Whoever invites a person can accept the invitation first, keep that key, and pass on a second invitation.
+    pub async fn warn_of_other_keys(&self) {
+        let keys = match self.client.list::<Key>("/v1/keys?state=active,invited", usize::MAX).await {
+            Ok(page) => page.data,
+            Err(error) => return output::warn(&format!("cannot check whether your user has other keys: {error}")),
+        };
+        // An administrator's list has the keys of other users too.
+        let own_id = self.key_id.map(|id| id.to_string());
+        let Some(own) = keys.iter().find(|key| Some(&key.id) == own_id.as_ref()) else { return };
+        let others = keys.iter().filter(|key| key.user == own.user && key.id != own.id);
+        let others = Vec::from_iter(others.map(|key| format!("{} (created {})", key.id, key.created_at)));
+        if !others.is_empty() {
+            output::warn(&format!(
+                "your user has other keys, whose holders can act as you, also on machines that run your jobs in place: {}",
+                others.join(", ")
+            ));
+            output::err("  help: see `forge key list`, and end any that is not yours with `forge key revoke ID`");
+        }
     }
 
     /// Returns the time that responses refer to: the current time, unless `--at` was given.

@@ -4,8 +4,8 @@ use rustix::fs::{FileType, Mode, fchmod, fstat};
 use std::io;
 use std::os::fd::AsFd;
 
-/// The prefixes of enrolment tokens, invitations, API keys and join tokens.
-const PREFIXES: [&str; 4] = ["fa_", "fi_", "fk_", "fn_"];
+/// The prefixes of enrolment tokens, cluster secrets, invitations, API keys and join tokens.
+const PREFIXES: [&str; 5] = ["fa_", "fc_", "fi_", "fk_", "fn_"];
 /// Every credential is at least this long, unlike the placeholders in help texts.
 const CREDENTIAL_BYTES_MIN: usize = 50;
 const LOGIN_LINK: &str = "/login?once=";

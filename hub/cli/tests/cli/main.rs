@@ -412,7 +412,8 @@ fn cluster_can_be_created_resized_and_recovered() {
     let joined = token(&["invite", "--node"]);
     init(&directories[1], &["--join", &joined]).with(0);
     init(&directories[2], &["--join", &joined]).with(6).and_error("enrolment_spent");
-    assert!(!Path::new(&directories[2]).exists(), "a rejected join must not leave a directory behind");
+    let left = std::fs::read_dir(&directories[2]).expect("a directory").flatten().map(|entry| entry.file_name());
+    assert_eq!(Vec::from_iter(left), ["joining"], "a rejected join leaves only the mark of its attempt");
     let (second, _) = run(&directories[1]);
     home.wait_for(&["cluster", "status"], "n2 to follow", |body| member(body, "n2")["role"] == "follower");
     assert_eq!(home.json(&["cluster", "set", "--leader", "n2"])["leader"], "n2");

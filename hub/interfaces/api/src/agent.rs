@@ -93,7 +93,8 @@ pub struct Agent {
     pub drain: Option<Drain>,
     #[schema(value_type = schema::TrustLevel)]
     pub trust_level: TrustLevel,
-    /// Whether all projects are unlimited or, for a member, their own. Clients then do not show trust levels or earnings.
+    /// Whether all projects are unlimited or, for a member, their own. Clients then do not show trust levels or
+    /// earnings.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
     /// Null if the trust level has never changed, and for a project's members.
@@ -348,9 +349,24 @@ impl Enrolment {
     }
 }
 
+/// A join token for a node, without its secret.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct JoinToken {
+    #[schema(example = "812")]
+    pub id: String,
+    /// ID of the API key that created the token. The token works only for as long as that key does.
+    pub created_with: Option<String>,
+    /// The name of that key's user.
+    pub user_name: Option<String>,
+    pub expires_at: String,
+}
+
 /// A one-time token that lets a node join the cluster.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeInvite {
+    /// The ID with which the token can be revoked.
+    #[serde(default)]
+    pub id: String,
     /// Returned only once: a replayed request omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,

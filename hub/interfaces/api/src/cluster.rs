@@ -169,6 +169,9 @@ pub struct Cluster {
     pub broken_links: Vec<Vec<String>>,
     /// Whether a membership change is in progress.
     pub changing: bool,
+    /// Whether the cluster has just been founded, and accepts no work until all of its declared nodes vote.
+    #[serde(default)]
+    pub forming: bool,
     /// Whether this node is missing part of the log's history.
     pub incomplete: bool,
     pub storage_degraded: bool,
@@ -185,14 +188,13 @@ impl Cluster {
     pub fn is_available(&self) -> bool {
         let can_store = |member: &&Member| member.voter && member.hanging_disk.is_none();
         let has_disks = self.members.iter().filter(can_store).count() as u64 >= self.quorum.size;
-        self.leader.is_some() && self.rules.state != RulesState::Halted && has_disks
+        self.leader.is_some() && !self.forming && self.rules.state != RulesState::Halted && has_disks
     }
 
-    /// Returns whether a voter is not healthy, a link is broken, or data is damaged or lost.
+    /// Returns whether a node is not healthy or does not vote yet, a link is broken, or data is damaged or lost.
     pub fn is_degraded(&self) -> bool {
-        let has_unhealthy_voter =
-            self.members.iter().any(|member| member.voter && member.state != MemberState::Healthy);
-        has_unhealthy_voter || !self.broken_links.is_empty() || self.damage.is_some()
+        let is_whole = self.members.iter().all(|member| member.voter && member.state == MemberState::Healthy);
+        !is_whole || !self.broken_links.is_empty() || self.damage.is_some()
     }
 }
 

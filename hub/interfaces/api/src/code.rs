@@ -167,6 +167,9 @@ codes! {
     NoLeader "no_leader" 503 yes "No leader"
         "An election is in progress, a majority of the nodes is down, or this node cannot reach the leader. In the last case, `leader` names it. Nothing was applied. Retry, preferably on another node."
         "the cluster has no leader; try again";
+    Forming "forming" 503 yes "Cluster is forming"
+        "The cluster has just been founded, and accepts no writes until all of its declared nodes vote. Nothing was applied. Retry. If this lasts, the log of the missing node says what it is waiting for."
+        "the cluster is still forming, and accepts work once all of its nodes have joined; try again";
     ReplicaBehind "replica_behind" 503 yes "Replica behind"
         "This node has not yet reached the index in `Forge-Min-Index`. Retry, or try another node."
         "this node is at index 18,442, but the request requires 18,460";

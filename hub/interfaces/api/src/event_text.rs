@@ -194,6 +194,9 @@ fn details_from_fields(event: Event) -> Option<String> {
             format!("Cluster upgraded from format {previous_format} to format {format}")
         }
         Event::NodeMoved(NodeMoved { node, .. }) => format!("Node {node} changed its address"),
+        Event::NodeInviteRevoked(e) => format!("Join token {} revoked", e.invite),
+        Event::ClusterDeclared(e) => format!("Cluster founded, and waiting for {} nodes", e.node_count),
+        Event::ClusterFormed(e) => format!("Cluster formed with {} nodes", e.voters.len()),
         Event::NodeRemoved(NodeRemoved { node, .. }) => format!("Node {node} removed from the cluster"),
         Event::NodeLost(NodeLost { node, .. }) => format!("Node {node} stopped responding"),
         Event::SegmentArchived(SegmentArchived { node, first, last, .. }) => {

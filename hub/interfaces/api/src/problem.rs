@@ -239,6 +239,7 @@ impl From<Rejection> for Problem {
             Rejection::KeyNotLive(_) => Problem::new(Code::Unauthenticated, detail),
             Rejection::EnrolmentSpent => Problem::new(Code::EnrolmentSpent, detail),
             Rejection::DiskFull => Problem::new(Code::StorageDegraded, detail),
+            Rejection::Forming => Problem::new(Code::Forming, detail),
             Rejection::TokenUnknown => Problem::new(Code::TokenUnknown, detail),
             Rejection::QuorumAtRisk { .. } => Problem::new(Code::QuorumAtRisk, detail),
             // Only commands from agents and nodes are rejected this way, so reaching this from REST is a bug.

@@ -15,6 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use core::str::FromStr;
 use forge_event::Digest;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 2;
@@ -43,7 +44,7 @@ impl TokenKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub kind: TokenKind,
-    /// The cluster that issued it.
+    /// The cluster that issued it. A token that was made before its cluster has a stand-in; see [`Token::in_advance`].
     pub cluster: Digest,
     pub secret: Secret,
     /// The nodes to connect to: at least one, at most [`HUB_ADDRESSES_MAX`].
@@ -79,6 +80,15 @@ pub fn node_token_digest(secret: &Secret) -> Digest {
 }
 
 impl Token {
+    /// Returns a token for the agents of a cluster that has not been founded yet.
+    ///
+    /// Neither the cluster's ID nor the keys of its nodes exist yet. `hubs` therefore all have the one key that every
+    /// node will be able to present, and a digest of that key stands in for the ID.
+    pub fn in_advance(secret: Secret, hubs: Vec<HubAddress>) -> Token {
+        let cluster = hubs.first().map(|hub| Digest::of(&hub.public_key)).unwrap_or_default();
+        Token { kind: TokenKind::Agent, cluster, secret, hubs }
+    }
+
     /// Returns the digest of the secret, as stored in the log.
     pub fn digest(&self) -> Digest {
         match self.kind {
@@ -102,10 +112,7 @@ impl Token {
     /// Encodes the token as the string handed to the operator.
     pub fn encode(&self) -> String {
         let body = Body { cluster: self.cluster, secret: self.secret, hubs: self.hubs.clone() };
-        let mut bytes = postcard::to_extend(&body, alloc::vec![VERSION]).expect("tokens are serializable");
-        let crc = checksum(self.kind, &bytes);
-        bytes.extend_from_slice(&crc.to_le_bytes());
-        String::from(self.kind.prefix()) + &URL_SAFE_NO_PAD.encode(&bytes)
+        encode_checked(self.kind.prefix(), &body)
     }
 }
 
@@ -116,22 +123,8 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Token, TokenError> {
         let text = text.trim();
         let kinds = [TokenKind::Agent, TokenKind::Node];
-        let prefixed =
-            kinds.into_iter().find_map(|candidate| Some((candidate, text.strip_prefix(candidate.prefix())?)));
-        let (kind, encoded) = prefixed.ok_or(TokenError::Prefix)?;
-        if encoded.len() > TOKEN_BYTES_MAX {
-            return Err(TokenError::Damaged);
-        }
-        let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| TokenError::Damaged)?;
-        let (versioned_body, crc) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
-        if checksum(kind, versioned_body).to_le_bytes() != *crc {
-            return Err(TokenError::Damaged);
-        }
-        let (version, body_bytes) = versioned_body.split_first().ok_or(TokenError::Damaged)?;
-        if *version != VERSION {
-            return Err(TokenError::Version(*version));
-        }
-        let Ok((body, [])) = postcard::take_from_bytes::<Body>(body_bytes) else { return Err(TokenError::Damaged) };
+        let kind = kinds.into_iter().find(|kind| text.starts_with(kind.prefix())).ok_or(TokenError::Prefix)?;
+        let body: Body = decode_checked(kind.prefix(), text)?;
         if body.hubs.is_empty() || body.hubs.len() > HUB_ADDRESSES_MAX {
             return Err(TokenError::Damaged);
         }
@@ -139,10 +132,42 @@ impl FromStr for Token {
     }
 }
 
-fn checksum(kind: TokenKind, body: &[u8]) -> u32 {
+/// Encodes a value in the format of a token, with any prefix.
+pub fn encode_checked(prefix: &str, body: &impl Serialize) -> String {
+    let mut bytes = postcard::to_extend(body, alloc::vec![VERSION]).expect("tokens are serializable");
+    let crc = checksum(prefix, &bytes);
+    bytes.extend_from_slice(&crc.to_le_bytes());
+    String::from(prefix) + &URL_SAFE_NO_PAD.encode(&bytes)
+}
+
+/// Decodes what [`encode_checked`] has returned.
+///
+/// # Errors
+/// [`TokenError`] if the text was changed, cut short or written by hand.
+pub fn decode_checked<T: DeserializeOwned>(prefix: &str, text: &str) -> Result<T, TokenError> {
+    let encoded = text.strip_prefix(prefix).ok_or(TokenError::Prefix)?;
+    if encoded.len() > TOKEN_BYTES_MAX {
+        return Err(TokenError::Damaged);
+    }
+    let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| TokenError::Damaged)?;
+    let (versioned_body, crc) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
+    if checksum(prefix, versioned_body).to_le_bytes() != *crc {
+        return Err(TokenError::Damaged);
+    }
+    let (version, body_bytes) = versioned_body.split_first().ok_or(TokenError::Damaged)?;
+    if *version != VERSION {
+        return Err(TokenError::Version(*version));
+    }
+    match postcard::take_from_bytes(body_bytes) {
+        Ok((body, [])) => Ok(body),
+        _ => Err(TokenError::Damaged),
+    }
+}
+
+fn checksum(prefix: &str, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(body);
-    crc.update(kind.prefix().as_bytes());
+    crc.update(prefix.as_bytes());
     crc.finalize()
 }
 

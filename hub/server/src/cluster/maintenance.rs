@@ -7,7 +7,7 @@ use super::peers::Peers;
 use super::voters;
 use crate::handle::{Fitness, Hub};
 use crate::telemetry::metrics::Metrics;
-use forge_event::{EventIndex, Head, NodeId, NodeLost, SegmentArchived};
+use forge_event::{ClusterFormed, EventIndex, Head, NodeId, NodeLost, SegmentArchived};
 use forge_log::{Health, Log, PeerStatus, Status};
 use forge_projections::Command;
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,6 +76,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
             log_stalled_nodes(&status, &mut stalled_nodes);
             report_lost_nodes(hub, &status).await;
             update_members(peers, &hub.log().status()).await;
+            report_formation(hub, &hub.log().status()).await;
         } else {
             silent_nodes.clear();
         }
@@ -144,6 +145,18 @@ async fn update_members(peers: &Peers, status: &Status) {
             Ok(()) => info!(node = %gone.node, "removed node left the Raft group"),
             Err(error) => debug!(node = %gone.node, %error, "failed to remove node from the Raft group; will retry"),
         }
+    }
+}
+
+/// Opens a declared cluster for work, once all the nodes that it was founded for vote.
+async fn report_formation(hub: &Hub, status: &Status) {
+    let Some(awaited_count) = hub.read(|world| world.cluster.awaited_voter_count()) else { return };
+    let voters = Vec::from_iter(status.voters());
+    if !status.changing
+        && voters.len() >= awaited_count as usize
+        && let Err(error) = hub.command_as_leader(Command::Fact(ClusterFormed { voters }.into())).await
+    {
+        debug!(?error, "failed to record that the cluster has formed; will retry");
     }
 }
 

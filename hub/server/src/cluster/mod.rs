@@ -1,5 +1,6 @@
 //! Cluster membership and node-to-node communication.
 
+pub mod declared;
 pub(crate) mod directory;
 pub(crate) mod fitness;
 pub mod genesis;
@@ -11,6 +12,7 @@ pub mod maintenance;
 pub mod peers;
 pub(crate) mod rebalance;
 pub(crate) mod removal;
+pub mod secret;
 mod storage_faults;
 pub mod topology;
 pub mod upgrade;

@@ -1,10 +1,16 @@
-//! Lets a node discover that it has been removed from the cluster, even after Raft has stopped contacting it.
+//! Checks that the cluster can do without a node, and lets a node discover that it has been removed, even after Raft
+//! has stopped contacting it.
 
 use super::directory::SeedNode;
-use super::peers::Peers;
+use super::health::member_state;
+use super::peers::{Peers, request_node_info};
+use super::voters;
 use crate::handle::Hub;
 use bytes::Bytes;
+use forge_api::cluster::MemberState;
+use forge_api::readable::counted;
 use forge_event::NodeId;
+use forge_log::Health;
 use forge_network::{Link, LinkKind};
 use futures::future::join_all;
 use std::io;
@@ -17,6 +23,71 @@ const REMOVED: &[u8] = &[1];
 const NOT_REMOVED: &[u8] = &[0];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(3);
+
+/// Why a node cannot be removed.
+#[derive(Debug)]
+pub struct StillNeeded {
+    pub detail: String,
+    pub fix: &'static str,
+    /// Whether enough nodes will be healthy once they have copied their files.
+    pub is_syncing: bool,
+}
+
+/// Checks that `node` can be removed: a majority of the remaining voters must be healthy, and so have every file.
+/// A voter must also leave two of them behind, unless only one node remains.
+///
+/// # Errors
+/// If the removal would put the quorum or a file at risk.
+pub async fn check(peers: &Peers, node: NodeId) -> Result<(), StillNeeded> {
+    let hub = peers.hub();
+    let status = hub.log().status();
+    let others: Vec<NodeId> =
+        hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
+    let voters = status.voters();
+    let majority = others.iter().filter(|id| voters.contains(*id)).count() / 2 + 1;
+    let count_min = if voters.contains(&node) { others.len().min(voters::REDUNDANT_MIN) } else { 1 };
+    let quorum_size = majority.max(count_min);
+
+    let leader_view = peers.current_member_statuses().await.unwrap_or_default();
+    // The leader takes a moment to notice that a node is down, so ask each node as well.
+    let probes = others.iter().map(async |other| {
+        let info = if *other == hub.node() {
+            peers.node_info()
+        } else {
+            request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info
+        };
+        let health =
+            leader_view.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
+        let state = match member_state(health, Some(&info), &status) {
+            // A learner counts only once it votes, which is worth waiting for.
+            MemberState::Healthy | MemberState::Lagging if !voters.contains(other) => MemberState::Syncing,
+            state => state,
+        };
+        Some((state, info.blobs.blocked_count))
+    });
+    let states: Vec<(MemberState, u64)> = join_all(probes).await.into_iter().flatten().collect();
+    let count_unblocked = |wanted| states.iter().filter(|(state, blocked)| *state == wanted && *blocked == 0).count();
+    let healthy = count_unblocked(MemberState::Healthy);
+    let syncing = count_unblocked(MemberState::Syncing);
+    if healthy >= quorum_size {
+        return Ok(());
+    }
+
+    let blocked =
+        states.iter().filter(|(state, _)| *state == MemberState::Syncing).map(|(_, count)| *count).max().unwrap_or(0);
+    let (detail, fix) = if healthy + syncing >= quorum_size {
+        (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
+    } else if blocked > 0 {
+        let detail = format!("{} may exist only on an unreachable node", counted(blocked, "file"));
+        (detail, "start that node again, or force the removal to give up its files")
+    } else {
+        let detail = format!(
+            "without {node}, the cluster would have {healthy} of the {quorum_size} healthy voters that it needs"
+        );
+        (detail, "restore or add another node first")
+    };
+    Err(StillNeeded { detail, fix, is_syncing: healthy + syncing >= quorum_size })
+}
 
 /// Resolves once this node has been removed and the cluster needs neither its vote nor its files.
 ///

@@ -87,16 +87,7 @@ pub(super) async fn join<C: Connection>(
     // Ignore a failure to send `Welcome`. The session is already in the log, so it has to run in order to record its
     // end.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
-    Ok(Joined {
-        agent,
-        epoch,
-        index,
-        control,
-        send,
-        registered,
-        position,
-        cpus: hello.cpus,
-    })
+    Ok(Joined { agent, epoch, index, control, send, registered, position, cpus: hello.cpus })
 }
 
 /// Commits `agent.rejected`, unless the log already has it for this release of the agent.

@@ -346,7 +346,13 @@ impl Hub {
 
     /// Returns whether agents should use another node, because this one could not record their results.
     pub(crate) fn refuses_agents(&self) -> bool {
-        self.fitness() != Fitness::Fit || self.is_stalled()
+        self.fitness() != Fitness::Fit || self.is_stalled() || !self.has_formed()
+    }
+
+    /// Returns whether this node has received the start of the log, and its cluster has the voters that it was founded
+    /// for.
+    pub(crate) fn has_formed(&self) -> bool {
+        self.read(|world| world.head.batches > 0 && !world.cluster.is_forming())
     }
 
     /// Returns whether this node can do its share of the work.

@@ -2,6 +2,7 @@
 
 use super::addresses::{self, AddressError, HostPort};
 use super::data_dir::{holds_a_node, write_private};
+use crate::cluster::secret::Declaration;
 use crate::ingress::LimitsConfig;
 use crate::storage::blobs::BucketConfig;
 use crate::storage::scrub::ScrubConfig;
@@ -93,6 +94,18 @@ pub struct NodeFile {
     pub scrub: ScrubConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub testing: Option<Testing>,
+    /// The names and the secret of a declared cluster. They are given at every start, and never stored.
+    #[serde(skip)]
+    pub declaration: Option<Declaration>,
+}
+
+/// The tables of `node.toml` that do not depend on the node's machine.
+#[derive(Serialize, Deserialize)]
+struct SharedSettings {
+    blobs: Option<BucketConfig>,
+    limits: LimitsConfig,
+    scrub: ScrubConfig,
+    testing: Option<Testing>,
 }
 
 /// Settings for tests and benchmarks.
@@ -134,6 +147,23 @@ impl NodeFile {
     /// Returns the cluster format that the node runs.
     pub(super) fn cluster_format(&self) -> u8 {
         self.testing.and_then(|testing| testing.cluster_format).unwrap_or(forge_event::CLUSTER_FORMAT)
+    }
+
+    /// Returns the settings that should be the same on all nodes, as TOML.
+    pub(super) fn shared_settings(&self) -> String {
+        let NodeFile { blobs, limits, scrub, testing, .. } = self.clone();
+        toml::to_string(&SharedSettings { blobs, limits, scrub, testing }).expect("the configuration is serialisable")
+    }
+
+    /// Returns this configuration with another node's [shared settings](Self::shared_settings). `dir` is used only in
+    /// the error.
+    pub(super) fn with_shared_settings(self, text: &str, dir: &Path) -> Result<NodeFile, ConfigError> {
+        let malformed = |error: toml::de::Error| ConfigError::Malformed {
+            path: NodeFile::path(dir),
+            reason: format!("cannot take over the settings of the other nodes: {}", error.message()),
+        };
+        let SharedSettings { blobs, limits, scrub, testing } = toml::from_str(text).map_err(malformed)?;
+        Ok(NodeFile { blobs, limits, scrub, testing, ..self })
     }
 
     /// Returns the path of `node.toml` in a data directory.

@@ -26,6 +26,8 @@ pub const ADMIN_KEY_FILE: &str = "admin.key";
 pub const LOG_DIR: &str = "log";
 /// The directory of the dashboard's sessions.
 pub const SESSIONS_DIR: &str = "sessions";
+/// Exists from a first attempt to join a cluster until the node has all of its files.
+const JOINING_FILE: &str = "joining";
 
 /// Files that cannot be recreated, with their descriptions.
 const REQUIRED_FILES: [(&str, &str); 5] = [
@@ -51,6 +53,52 @@ pub fn holds_a_node(dir: &Path) -> bool {
     NodeFile::path(dir).exists() || dir.join(LOG_DIR).exists()
 }
 
+/// Returns whether a node has tried to join a cluster from this directory, and has not succeeded.
+pub fn has_tried_to_join(dir: &Path) -> bool {
+    dir.join(JOINING_FILE).exists() && !NodeFile::path(dir).exists()
+}
+
+/// Returns whether a directory has no node, or only the remains of an attempt to join that was cut short.
+pub fn is_vacant(dir: &Path) -> bool {
+    !holds_a_node(dir) || has_tried_to_join(dir)
+}
+
+/// Marks a [vacant](is_vacant) directory as meant for an existing or declared cluster, and clears the remains of an
+/// earlier attempt. Does nothing to a directory that has a node.
+///
+/// Those remains never include an acknowledged write, because a node runs only once it has `node.toml`, which is
+/// written last.
+///
+/// # Errors
+/// [`DataDirError::File`].
+pub fn begin_joining(dir: &Path) -> Result<(), DataDirError> {
+    let begin = || {
+        if has_tried_to_join(dir) {
+            unless_missing(fs::remove_dir_all(dir.join(LOG_DIR)))?;
+            unless_missing(fs::remove_file(dir.join(IDENTITY_FILE)))?;
+        }
+        private_folder(dir)?;
+        write_private(&dir.join(JOINING_FILE), b"")
+    };
+    if is_vacant(dir) { begin().map_err(|source| DataDirError::File { path: dir.to_owned(), source }) } else { Ok(()) }
+}
+
+fn unless_missing(removal: io::Result<()>) -> io::Result<()> {
+    match removal {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
+/// Removes the mark of [`begin_joining`], so that the node's files are never taken for the remains of an attempt.
+pub(super) fn end_joining(dir: &Path) -> Result<(), DataDirError> {
+    let path = dir.join(JOINING_FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+    fs::remove_file(&path).and_then(|()| sync_folder(dir)).map_err(|source| DataDirError::File { path, source })
+}
+
 /// Atomically writes a file that only its owner can read.
 ///
 /// # Errors
@@ -58,10 +106,7 @@ pub fn holds_a_node(dir: &Path) -> bool {
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     // A file that exists would keep its owner and its mode, and another user may have put it there.
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    unless_missing(fs::remove_file(&temporary))?;
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;

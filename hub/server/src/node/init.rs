@@ -3,23 +3,27 @@
 use super::addresses::AddressError;
 use super::certificates::{self, CaFiles, CertificateError};
 use super::config::{ConfigError, Listen, NodeFile, Seed, TlsConfig};
-use super::data_dir::{ADMIN_KEY_FILE, DataDirError, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private};
+use super::data_dir::{
+    self, ADMIN_KEY_FILE, DataDirError, IDENTITY_FILE, LOG_DIR, holds_a_node, save_ca, write_private,
+};
 use super::free_port::free_port;
 use crate::clock::Clock;
 use crate::cluster::directory::SeedNode;
 use crate::cluster::genesis::{self, FoundError};
-use crate::cluster::join::{self, JoinError};
+use crate::cluster::join::{self, JoinError, JoinResponse};
 use crate::handle::committed::CommittedWorld;
 use crate::ingress::{LimitsConfig, RestCa, TlsError};
 use crate::storage::scrub::ScrubConfig;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_event::digest::hex;
-use forge_event::{Digest, NodeId};
+use forge_event::{Addresses, Digest, NodeId};
 use forge_log::files::private_folder;
 use forge_log::{Log, OpenError, Options, RaftLog};
-use forge_network::{Directory, Identity, IdentityError, Link, LinkKind, PublicKey, QuicTransport, Transport};
-use forge_projections::genesis::{ADMIN_KEY, Genesis};
+use forge_network::{
+    Directory, Identity, IdentityError, JoinTransport, Link, LinkKind, PublicKey, QuicTransport, Transport,
+};
+use forge_projections::genesis::{ADMIN_KEY, Declared, Genesis};
 use forge_protocol::token::{Token, TokenKind};
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -78,6 +82,8 @@ pub enum InitError {
     WrongToken,
     #[error("none of the nodes in the join token is reachable: {0}")]
     Unreachable(io::Error),
+    #[error("cannot listen for the other nodes on {address}")]
+    Listen { address: SocketAddr, source: io::Error },
     #[error("failed to join the cluster")]
     Join(#[from] JoinError),
 }
@@ -111,56 +117,86 @@ impl Directory for NoPeers {
 /// [`InitError`].
 pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<NewCluster, InitError> {
     let new_dir = NewDir::new(dir)?;
-    let identity = prepare(dir)?;
-    let clock = Clock::system();
     let ca = settings.ca.add_to(RestCa::generate()?, &settings.tls)?;
     let file = node_file(NodeId(1).to_string(), cluster_name.to_owned(), settings);
+    let secret: [u8; key::SECRET_BYTES] = Clock::system().random();
+    let cluster = write_first_node(dir, &file, &ca, key::digest(&secret), None).await?;
+
+    let admin_key = key::compose("admin", ADMIN_KEY, &secret);
+    write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
+    file.save(dir)?;
+    new_dir.keep()?;
+    Ok(NewCluster { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
+}
+
+/// Writes the key, the CA and the log of a cluster's first node, and returns the cluster's ID. `admin_key` is the
+/// digest of the first API key.
+pub(super) async fn write_first_node(
+    dir: &Path,
+    file: &NodeFile,
+    ca: &RestCa,
+    admin_key: Digest,
+    declared: Option<Declared>,
+) -> Result<Digest, InitError> {
     let addresses = file.addresses()?;
     // Load the certificate only to check the TLS settings.
-    certificates::load(&file, &ca)?;
-    save_ca(dir, &ca)?;
+    certificates::load(file, ca)?;
+    let identity = Identity::generate();
+    save_identity(dir, &identity)?;
+    save_ca(dir, ca)?;
 
-    let secret: [u8; key::SECRET_BYTES] = clock.random();
     let committed = Arc::new(CommittedWorld::default());
     let (_links, inbox) = tokio::sync::mpsc::channel(1);
     let log = dir.join(LOG_DIR);
     forge_log::create(&log, NodeId(1), Some(identity.public_key())).map_err(OpenError::Store)?;
     let options = Options::production(NodeId(1), log);
     let (log, _) = RaftLog::start(options, committed.clone(), Arc::new(NoPeers), inbox).await?;
-    let genesis = Genesis { addresses, public_key: identity.public_key(), admin_key: key::digest(&secret) };
+    let genesis = Genesis { addresses, public_key: identity.public_key(), admin_key, declared };
     let log: Arc<dyn Log> = log;
-    genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
+    genesis::found(&log, &committed, &genesis, &Clock::system(), &Registry).await?;
     log.shutdown_with_snapshot().await;
-
-    let admin_key = key::compose("admin", ADMIN_KEY, &secret);
-    write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
-    file.save(dir)?;
-    new_dir.keep();
-    let cluster = committed.read(|world| world.genesis);
-    Ok(NewCluster { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
+    Ok(committed.read(|world| world.genesis))
 }
 
 /// Creates a node that joins the cluster identified by `token`, and returns its id.
 ///
 /// # Errors
-/// [`InitError`].
+/// [`InitError`]. The directory then remembers that [a join was tried](data_dir::has_tried_to_join).
 pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeId, InitError> {
+    data_dir::begin_joining(dir)?;
     if token.kind != TokenKind::Node {
         return Err(InitError::WrongToken);
     }
     let new_dir = NewDir::new(dir)?;
-    let identity = Arc::new(prepare(dir)?);
+    let identity = Arc::new(Identity::generate());
     // The node id and cluster name are filled in from the response.
-    let mut file = node_file(String::new(), String::new(), settings.clone());
+    let file = node_file(String::new(), String::new(), settings.clone());
     // Check as much as possible before spending the token. A generated CA stands in for the cluster's.
     let addresses = file.addresses()?;
     certificates::load(&file, &settings.ca.add_to(RestCa::generate()?, &file.tls)?)?;
 
-    let public_key = identity.public_key();
-    let local = SocketAddr::new(file.listen.peers.ip(), 0);
-    let bound = QuicTransport::bind(identity, local, Arc::new(NoPeers));
+    // By answering at its own address, the node shows whether it takes a member's place. Any port will do for a node
+    // that does not.
+    let bind = |address| QuicTransport::bind(identity.clone(), address, Arc::new(NoPeers));
+    let bound = bind(file.listen.peers).or_else(|_| bind(SocketAddr::new(file.listen.peers.ip(), 0)));
     let (transport, _inbox) = bound.map_err(InitError::Unreachable)?;
-    let mut last_error: InitError = InitError::Unreachable(io::ErrorKind::NotConnected.into());
+    let welcome = ask_to_join(&transport, token, addresses).await;
+    transport.release().await;
+
+    let welcome = welcome?;
+    let node = welcome.node;
+    write_joined_node(dir, file, &identity, &settings.ca, welcome)?;
+    new_dir.keep()?;
+    Ok(node)
+}
+
+/// Asks the nodes in a token to admit this one, until one of them does or refuses.
+async fn ask_to_join(
+    transport: &QuicTransport,
+    token: &Token,
+    addresses: Addresses,
+) -> Result<JoinResponse, InitError> {
+    let mut last_error = InitError::Unreachable(io::ErrorKind::NotConnected.into());
     for hub in &token.hubs {
         let link = match transport.join(&hub.address, hub.public_key).await {
             Ok(link) => link,
@@ -169,28 +205,35 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 continue;
             }
         };
-        let request = join::JoinRequest { secret: token.secret, addresses: addresses.clone() };
-        match join::request(link, request).await {
-            Ok(welcome) => {
-                file.node = welcome.node.to_string();
-                file.cluster_name = welcome.cluster_name;
-                let log = dir.join(LOG_DIR);
-                let created = forge_log::create(&log, welcome.node, Some(public_key));
-                created.map_err(|source| InitError::File { path: log, source })?;
-                file.seeds = welcome.members.iter().filter(|m| m.node != welcome.node).map(seed).collect();
-                let ca = RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem };
-                save_ca(dir, &settings.ca.add_to(ca, &file.tls)?)?;
-                file.save(dir)?;
-                new_dir.keep();
-                transport.close();
-                return Ok(welcome.node);
-            }
+        match join::request(link, join::JoinRequest { secret: token.secret, addresses: addresses.clone() }).await {
+            Ok(welcome) => return Ok(welcome),
+            Err(error @ (JoinError::NoLeader | JoinError::Link(_))) => last_error = error.into(),
             // Another hub would refuse for the same reason, so do not try the rest.
-            Err(error @ (JoinError::Spent | JoinError::Unknown | JoinError::Rejected(_))) => return Err(error.into()),
-            Err(error) => last_error = error.into(),
+            Err(error) => return Err(error.into()),
         }
     }
     Err(last_error)
+}
+
+/// Writes all files of a node that has been admitted.
+pub(super) fn write_joined_node(
+    dir: &Path,
+    mut file: NodeFile,
+    identity: &Identity,
+    ca_files: &CaFiles,
+    welcome: JoinResponse,
+) -> Result<(), InitError> {
+    save_identity(dir, identity)?;
+    let log = dir.join(LOG_DIR);
+    let created = forge_log::create(&log, welcome.node, Some(identity.public_key()));
+    created.map_err(|source| InitError::File { path: log, source })?;
+    let ca = RestCa { certificate: welcome.ca_pem, key: welcome.ca_key_pem };
+    save_ca(dir, &ca_files.add_to(ca, &file.tls)?)?;
+
+    file.node = welcome.node.to_string();
+    file.cluster_name = welcome.cluster_name;
+    file.seeds = welcome.members.iter().filter(|member| member.node != welcome.node).map(seed).collect();
+    Ok(file.save(dir)?)
 }
 
 pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
@@ -210,6 +253,7 @@ pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) 
         limits: LimitsConfig::default(),
         scrub: ScrubConfig::default(),
         testing: None,
+        declaration: None,
     }
 }
 
@@ -248,8 +292,12 @@ impl NewDir {
     }
 
     /// Keeps the directory's new contents, because the initialisation has succeeded.
-    pub fn keep(mut self) {
+    ///
+    /// # Errors
+    /// If the mark of an attempt to join cannot be removed.
+    pub fn keep(mut self) -> Result<(), InitError> {
         self.keep = true;
+        Ok(data_dir::end_joining(&self.dir)?)
     }
 }
 
@@ -269,12 +317,10 @@ impl Drop for NewDir {
     }
 }
 
-/// Creates the directory and generates the node's key.
-fn prepare(dir: &Path) -> Result<Identity, InitError> {
+/// Creates the directory, and writes the node's key.
+fn save_identity(dir: &Path, identity: &Identity) -> Result<(), InitError> {
     private_folder(dir).map_err(|source| InitError::File { path: dir.to_owned(), source })?;
-    let identity = Identity::generate();
-    identity.save(&dir.join(IDENTITY_FILE))?;
-    Ok(identity)
+    Ok(identity.save(&dir.join(IDENTITY_FILE))?)
 }
 
 fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), InitError> {

@@ -6,6 +6,7 @@ pub mod certificates;
 pub mod config;
 pub mod core;
 pub mod data_dir;
+pub mod declared;
 mod error;
 pub mod exported;
 pub mod free_port;
@@ -26,7 +27,7 @@ use self::runtimes::SideRuntime;
 use crate::budget::{Crashes, RUNNING_DIR};
 use crate::clock::Clock;
 use crate::cluster::directory::{NodeDirectory, SeedNode};
-use crate::cluster::join::{self, JoinSecrets};
+use crate::cluster::join::{CaPem, JoinServer};
 use crate::cluster::peers::Refusal;
 use crate::cluster::upgrade::{self, Installed};
 use crate::cluster::{maintenance, removal};
@@ -34,7 +35,7 @@ use crate::disks::Directory;
 use crate::dispatcher::{AgentListener, RestAccess, Tunnels};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
-use crate::ingress::{self, RestLimits, RestTls, Services};
+use crate::ingress::{self, RestCa, RestLimits, RestTls, Services};
 use crate::records::history::{self, History};
 use crate::retired::RetiredJobs;
 use crate::storage::backup::BackupSource;
@@ -150,6 +151,7 @@ impl Node {
     ) -> Result<Node, NodeError> {
         let node = file.node(dir)?;
         data_dir::check(dir)?;
+        data_dir::end_joining(dir)?;
         data_dir::check_version(dir, file.cluster_format())
             .map_err(|source| NodeError::Log { dir: dir.to_owned(), source })?;
         if recover::is_unfinished(dir) {
@@ -166,7 +168,13 @@ impl Node {
             None => None,
         };
 
-        let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
+        let own_identity = Identity::load(&dir.join(IDENTITY_FILE))?;
+        // Agents and new nodes whose credentials are older than this node cannot know its own key.
+        let agents_identity = own_identity.clone().with_alias(certificates.ca.borrow().identity());
+        let identity = Arc::new(match &file.declaration {
+            Some(declaration) => own_identity.with_alias(declaration.secret.identity()),
+            None => own_identity,
+        });
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
         let log_thread = SideRuntime::for_log().map_err(NodeError::Thread)?;
@@ -198,7 +206,7 @@ impl Node {
             peers,
             blobs: blobs.clone(),
             backups: Some(BackupSource::new(hub.clone(), dir.into(), dir.join(LOG_DIR), metrics.clone())),
-            tunnels: Some(Tunnels::new(&identity, dispatcher.clone())),
+            tunnels: Some(Tunnels::new(&agents_identity, dispatcher.clone())),
             ca: Some(certificates.ca.subscribe()),
             history: History::new(hub.clone(), kv.clone()),
             past: PastStates::new(hub.clone(), budget.clone()),
@@ -217,13 +225,25 @@ impl Node {
         tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
         tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
         spawn_maintenance(&services, dir, &stop, &mut tasks);
-        spawn_join_server(joiners, hub.clone(), file.cluster_name.clone(), &certificates, &mut tasks);
+        let join_server = JoinServer {
+            peers: services.peers.clone(),
+            transport: transport.clone(),
+            public_key: identity.public_key(),
+            declaration: file.declaration.clone(),
+            cluster_name: file.cluster_name.clone(),
+            shared_settings: file.shared_settings(),
+        };
+        let ca = certificates.ca.subscribe();
+        tasks.spawn(serve_links(joiners, JOINERS_MAX, move |link| {
+            let RestCa { certificate, key } = ca.borrow().clone();
+            join_server.clone().serve(link, CaPem { certificate, key })
+        }));
 
         // A configured port may be 0, so record the address that each listener actually gets.
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
-        let agents = packets.run(async move { AgentListener::bind(&identity, listen.agents) }).await;
+        let agents = packets.run(async move { AgentListener::bind(&agents_identity, listen.agents) }).await;
         let agents = agents.flatten().map_err(cannot_listen("agents", file.listen.agents))?;
         listen.agents = agents.address();
         servers.spawn_on(agents.run(dispatcher, listeners.clone()), &sessions.handle);
@@ -356,22 +376,6 @@ fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, 
     tasks.spawn(run_until(stop.clone(), prune::run(hub.clone(), services.past.clone())));
     tasks.spawn(run_until(stop.clone(), admin_key::serve(hub.clone(), dir.to_owned())));
     tasks.spawn(run_until(stop.clone(), past::evict_when_idle(services.past.clone())));
-}
-
-/// Spawns the task that answers joining and removed nodes.
-fn spawn_join_server(
-    links: mpsc::Receiver<Incoming>,
-    hub: Hub,
-    cluster_name: String,
-    certificates: &Certificates,
-    tasks: &mut JoinSet<()>,
-) {
-    let ca = certificates.ca.subscribe();
-    tasks.spawn(serve_links(links, JOINERS_MAX, move |link| {
-        let ca = ca.borrow().clone();
-        let secrets = JoinSecrets { cluster_name: cluster_name.clone(), ca_pem: ca.certificate, ca_key_pem: ca.key };
-        join::serve(hub.clone(), secrets, link)
-    }));
 }
 
 /// Waits for cancelled tasks to exit.

@@ -1,7 +1,7 @@
 //! Disaster recovery: restarts a cluster from a single node after quorum has been permanently lost.
 //!
-//! History, keys and accounts are preserved, and the cluster starts a new incarnation without the other nodes. If one of
-//! them comes back, this node rejects its connections and tells it to shut down (see `cluster::removal`).
+//! History, keys and accounts are preserved, and the cluster starts a new incarnation without the other nodes. If one
+//! of them comes back, this node rejects its connections and tells it to shut down (see `cluster::removal`).
 
 use super::config::{ConfigError, NodeFile};
 use super::data_dir::{IDENTITY_FILE, LOG_DIR, write_private};
@@ -14,7 +14,7 @@ use crate::storage::blobs::{self, BlobDir};
 use forge_event::{ClusterRecovered, EventIndex, Fact, NodeId, Timestamp};
 use forge_log::files::rewrite;
 use forge_log::{OpenError, Options, POISON_FILE, make_sole_voter};
-use forge_network::{Identity, IdentityError, QuicTransport};
+use forge_network::{Identity, IdentityError, JoinTransport, QuicTransport};
 use forge_projections::World;
 use futures::future::join_all;
 use std::io;

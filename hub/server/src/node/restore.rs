@@ -151,7 +151,7 @@ pub async fn restore(
     let (incarnation, removed) = started?;
     // Write `node.toml` last, so that a node cannot start from an interrupted restore.
     file.save(dir)?;
-    new_dir.keep();
+    new_dir.keep()?;
     let objects_missing = missing.len();
     let had_object_store = old.blobs.is_some();
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })

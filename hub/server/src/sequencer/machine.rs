@@ -179,7 +179,7 @@ impl<T> BatchBuilder<T> {
             Command::SubmitPlanned(submission, plan) => (Command::Fact(submission), Some(plan)),
             other => (other, None),
         };
-        let fact = match fact_of(&self.head, command, at) {
+        let fact = match fact_of(&self.head, command) {
             Ok(fact) => fact,
             Err(rejection) => return self.respond_after_commit(token, Err(rejection.into())),
         };
@@ -247,7 +247,8 @@ impl<T> BatchBuilder<T> {
         Ok(index)
     }
 
-    /// Applies the plan of a job that has just been submitted. If a part is rejected, the planner takes over from there.
+    /// Applies the plan of a job that has just been submitted. If a part is rejected, the planner takes over from
+    /// there.
     fn apply_early_plan(&mut self, job: JobId, plan: EarlyPlan, adapters: &dyn Adapters) {
         for fact in plan.into_facts(job) {
             if self.apply_fact(fact, self.at(), adapters).is_err() {
@@ -298,7 +299,8 @@ impl<T> BatchBuilder<T> {
         }
     }
 
-    /// Closes the open batch and encodes it. Returns `None` if it should wait for more commands or there is nothing to write.
+    /// Closes the open batch and encodes it. Returns `None` if it should wait for more commands or there is nothing to
+    /// write.
     pub fn close_batch(
         &mut self,
         now: Clocks,
@@ -474,7 +476,7 @@ fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
 }
 
 /// Converts a command to a fact.
-fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Rejection> {
+fn fact_of(head: &World, command: Command) -> Result<Fact, Rejection> {
     match command {
         Command::Fact(fact) | Command::SubmitPlanned(fact, _) => Ok(fact),
         Command::Flush => unreachable!("a flush records nothing"),
@@ -485,9 +487,17 @@ fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Reject
             Ok(AgentEnrolled { provider, anchor, public_key, enrolment: index }.into())
         }
         Command::AdmitNode { token, addresses, public_key } => {
-            let invite = head.cluster.invite(&token).filter(|i| at < i.expires_at).ok_or(Rejection::TokenUnknown)?;
+            let invite = match token {
+                Some(token) => Some(head.cluster.invite(&token).ok_or(Rejection::TokenUnknown)?.index),
+                None => None,
+            };
+            // A host that restarts while it joins asks twice, with two keys. Both requests may have found the address
+            // free, and one of the two members would never run.
+            if let Some((other, _)) = head.cluster.members().find(|(_, node)| node.addresses.peers == addresses.peers) {
+                let reason = format!("{other} has the address {}", addresses.peers);
+                return Err(Rejection::InvalidTransition { asked: "admit the node".into(), reason });
+            }
             let node = head.cluster.next_node();
-            let invite = Some(invite.index);
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
         Command::Join { agent, node, cpus, capabilities, crashed, held } => {

@@ -84,6 +84,8 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::ClusterRecovered(e) => {
             line!(warn, index, "cluster recovered from one node", node = %e.node, incarnation = e.incarnation.0)
         }
+        Event::NodeInviteRevoked(e) => line!(info, index, "join token revoked", token = %e.invite, key),
+        Event::ClusterFormed(e) => line!(info, index, "cluster formed", voters = e.voters.len()),
         Event::NodeRemoved(e) => line!(info, index, "node removed", node = %e.node, key),
         Event::KeyCreated(e) => {
             let created = KeyId::from_event(index);

@@ -54,7 +54,8 @@ async fn found_log(segment_events: u64) -> (Arc<MemoryLog>, Arc<CommittedWorld>)
     let committed = Arc::new(CommittedWorld::default());
     let log = MemoryLog::sealing(committed.clone(), segment_events);
     let clock = Clock::system();
-    let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
+    let first =
+        Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key"), declared: None };
     let first = first_batch(&first, clock.now(), clock.random(), &forge_adapters::Registry);
     let batch = first.expect("genesis is admitted");
     log.append(1, codec::encode_batch(&batch)).await;

@@ -454,6 +454,9 @@ pub fn events() -> Vec<Event> {
         .into(),
         forge_event::AgentClaimed { agent, user: forge_event::UserId(9) }.into(),
         forge_event::UserConsentSet { user: forge_event::UserId(9), provider: ProviderId(12), is_allowed: true }.into(),
+        forge_event::NodeInviteRevoked { invite: EventIndex(8) }.into(),
+        forge_event::ClusterDeclared { node_count: 3 }.into(),
+        forge_event::ClusterFormed { voters: vec![NodeId(1), NodeId(2), NodeId(3)] }.into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

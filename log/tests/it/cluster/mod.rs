@@ -8,7 +8,7 @@ mod upgrades;
 use crate::machine::frame;
 use forge_event::{EventIndex, Head, NodeId};
 use forge_log::{AppendRejection, Appended, Log, ReadError};
-use forge_network::{Identity, LinkKind, Peer, QuicTransport, Transport};
+use forge_network::{Identity, JoinTransport, LinkKind, Peer, QuicTransport, Transport};
 use futures::StreamExt;
 use rig::{Cluster, DEADLINE, Node, within};
 use std::collections::BTreeSet;

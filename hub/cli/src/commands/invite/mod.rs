@@ -71,8 +71,11 @@ const MACHINES: [&str; 3] = ["agent", "provider", "node"];
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the enrolment tokens of agents (secrets are not shown)
+    /// List the tokens of agents, or of nodes (secrets are not shown)
     List {
+        /// List the join tokens with which a node can still join
+        #[arg(long, conflicts_with = "state")]
+        node: bool,
         /// Filter by state: active, spent, expired or revoked
         #[arg(long)]
         state: Option<String>,
@@ -80,7 +83,7 @@ enum Verb {
         #[arg(long, default_value_t = 500)]
         limit: usize,
     },
-    /// Permanently revoke an enrolment token, and if it has leaked, remove its agents too
+    /// Permanently revoke a token for agents or for a node, and if it has leaked, remove its agents too
     Revoke(revoke::Options),
 }
 
@@ -89,7 +92,8 @@ pub async fn invite(session: &Session, mut options: Invite) -> CommandResult {
     let has_invitee = options.person.is_some() || options.agent || options.provider.is_some() || options.node;
     match (options.verb.take(), options.provider.take()) {
         (Some(_), _) if has_invitee => Err(Failure::usage("`list` and `revoke` must directly follow `forge invite`")),
-        (Some(Verb::List { state, limit }), _) => tokens::list(session, state, limit).await,
+        (Some(Verb::List { node: true, limit, .. }), _) => node::list(session, limit).await,
+        (Some(Verb::List { state, limit, .. }), _) => tokens::list(session, state, limit).await,
         (Some(Verb::Revoke(revocation)), _) => revoke::run(session, revocation).await,
         (None, Some(provider)) => tokens::create(session, provider.as_deref(), options.ttl, options.token).await,
         (None, None) if options.node => {
@@ -216,6 +220,7 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     } else {
         output::note(format, &format!("joined {url}{as_user}; saved as context \"{name}\""));
     }
+    session.warn_of_other_keys().await;
     output::next_steps(format, &["forge run -- echo hello".into()]);
     Ok(0)
 }

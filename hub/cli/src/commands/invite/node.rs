@@ -1,9 +1,9 @@
-//! `forge invite --node`
+//! Join tokens for nodes: `forge invite --node` and `forge invite list --node`.
 
 use crate::session::Session;
-use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{self, field};
-use forge_api::agent::NodeInvite;
+use crate::terminal::fail::{AUTH, CommandResult, Failure, NOT_FOUND};
+use crate::terminal::output::{self, Column, field};
+use forge_api::agent::{JoinToken, NodeInvite};
 use forge_api::requests::InviteRequest;
 use forge_client::{Body, Request};
 use forge_protocol::token::Token;
@@ -17,7 +17,11 @@ pub async fn invite(session: &Session, ttl: &str) -> CommandResult {
     let request = Request::post("/v1/cluster/members", &InviteRequest { ttl: Some(ttl.into()) });
     let invite: Body<NodeInvite> = session.client.json(request).await?;
     let format = session.global.format;
-    output::object::<NodeInvite>(format, &invite, &[field!("token", token), field!("expires", expires_at)]);
+    output::object::<NodeInvite>(
+        format,
+        &invite,
+        &[field!("token", token), field!("id", id), field!("expires", expires_at)],
+    );
     let token = invite.token.as_deref().unwrap_or_default();
     if !format.is_json() && token.parse().is_ok_and(|token| is_local_only(&token)) {
         output::warn("this token contains only loopback addresses, so other machines cannot use it");
@@ -26,6 +30,23 @@ pub async fn invite(session: &Session, ttl: &str) -> CommandResult {
     let join = format!("forge hub init --data DIR --join {token}");
     output::next_steps(format, &["on the new machine:".into(), join, "forge hub start --data DIR".into()]);
     Ok(0)
+}
+
+pub const JOIN_TOKENS: &[Column<JoinToken>] =
+    &[field!("ID", id), field!("CREATED BY", user_name), field!("KEY", created_with), field!("EXPIRES", expires_at)];
+
+/// Prints up to `limit` tokens with which a node can still join.
+pub async fn list(session: &Session, limit: usize) -> CommandResult {
+    session.print_list("/v1/cluster/tokens", limit, JOIN_TOKENS).await
+}
+
+/// Returns whether an ID is that of a token with which a node can still join. Only an operator sees those.
+pub async fn is_join_token(session: &Session, id: u64) -> Result<bool, Failure> {
+    match session.client.list::<JoinToken>("/v1/cluster/tokens", usize::MAX).await.map_err(Failure::from) {
+        Ok(tokens) => Ok(tokens.data.iter().any(|token| token.id == id.to_string())),
+        Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => Ok(false),
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Returns whether all of a token's addresses are unreachable from other machines.

@@ -1,5 +1,6 @@
 //! `forge invite revoke`
 
+use super::node::{self, JOIN_TOKENS};
 use super::tokens::TOKENS;
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
@@ -24,9 +25,19 @@ pub struct Options {
     dry_run: bool,
 }
 
-/// Revokes an enrolment token.
+/// Revokes a token for agents or for a node.
 pub async fn run(session: &Session, Options { id, with_agents, dry_run }: Options) -> CommandResult {
     let client = &session.client;
+    if node::is_join_token(session, id).await? {
+        if dry_run {
+            output::err(&format!("Revoking token {id} keeps a node from joining with it"));
+            return Ok(0);
+        }
+        confirm(session.global.yes, &format!("Revoke join token {id}"))?;
+        session.print(Request::delete(format!("/v1/cluster/tokens/{id}")), JOIN_TOKENS).await?;
+        output::note(session.global.format, "This token is revoked, and admits no node.");
+        return Ok(0);
+    }
     let agents = agents_of(client, id).await?;
     if with_agents {
         output::err(&format!("Revoking token {id} removes {}", describe(&agents)));

@@ -29,8 +29,14 @@ const STDERR_BYTES_MAX: u64 = 64 << 10;
 /// How much of the end of an error or a note is reported.
 const MESSAGE_BYTES_MAX: usize = 800;
 /// The variables that commands do not inherit. Batch systems copy the environment to the machines.
-const PRIVATE_VARIABLES: [&str; 5] =
-    ["FORGE_KEY", "FORGE_INVITATION", "FORGE_AGENT_TOKEN", "FORGE_AGENT_TOKEN_FILE", "NOTIFY_SOCKET"];
+const PRIVATE_VARIABLES: [&str; 6] = [
+    "FORGE_KEY",
+    "FORGE_CLUSTER_SECRET",
+    "FORGE_INVITATION",
+    "FORGE_AGENT_TOKEN",
+    "FORGE_AGENT_TOKEN_FILE",
+    "NOTIFY_SOCKET",
+];
 
 /// The contents of an engine's file.
 #[derive(Debug, Deserialize)]

@@ -107,7 +107,10 @@ impl<C: Connection> Session<'_, C> {
             StreamResult::Received { lease, bytes } => self.handle_response(lease, &bytes),
             StreamResult::Checked { lease, question, outcome: Ok((bytes, checks)), attachment } => {
                 let digest = Digest::of(&bytes);
-                self.deliver(Delivery { lease, digest, bytes, checks, place: None, question: Some(question) }, attachment);
+                self.deliver(
+                    Delivery { lease, digest, bytes, checks, place: None, question: Some(question) },
+                    attachment,
+                );
             }
             // Keep this fault's own text, which says how much memory the check needed, instead of a standard message.
             // The client needs it if the failure recurs and ends the job.
@@ -160,13 +163,7 @@ impl<C: Connection> Session<'_, C> {
 
     /// Validates a result and passes it to the state machine. Checks that have to read blobs run in the background
     /// first.
-    fn handle_result(
-        &mut self,
-        lease: LeaseId,
-        question: Digest,
-        bytes: Vec<u8>,
-        attachment: Option<Attachment>,
-    ) {
+    fn handle_result(&mut self, lease: LeaseId, question: Digest, bytes: Vec<u8>, attachment: Option<Attachment>) {
         if bytes.len() > INLINE_BYTES_MAX {
             return self.fail(lease, FailureCode::TooLargeInline);
         }

@@ -1,9 +1,11 @@
 //! Cluster status, membership and leadership.
 
 use crate::bodies;
-use crate::cluster::health::{ClusterHealth, member_state};
-use crate::cluster::peers::{NodeInfo, TransferError, request_node_info};
-use crate::cluster::{upgrade, voters};
+use crate::cluster::health::ClusterHealth;
+use crate::cluster::peers::{NodeInfo, TransferError};
+use crate::cluster::removal::{self, StillNeeded};
+use crate::cluster::upgrade;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
@@ -11,19 +13,19 @@ use crate::records::blobs::{LISTED_MAX, lost_blob};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use forge_api::agent::NodeInvite;
-use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
+use forge_api::agent::{JoinToken, NodeInvite};
+use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, NodeRemoval};
 use forge_api::cluster::{MemberFiles, TWO_NODES_WARNING, Upgrade, UpgradeState};
 use forge_api::cluster_summary::ClusterSummary;
-use forge_api::readable::counted;
+use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, InviteRequest, TransferRequest, UpgradeRequest};
 use forge_api::{Code, Problem};
-use forge_event::{NodeId, NodeInvited, NodeRemoved};
-use forge_log::{Health, Status};
+use forge_event::{EventIndex, NodeId, NodeInviteRevoked, NodeInvited, NodeRemoved};
+use forge_log::Status;
 use forge_projections::World;
-use forge_projections::cluster::{CONFIRMATION_TIME, Node};
+use forge_projections::cluster::{CONFIRMATION_TIME, Invite, Node};
 use forge_protocol::token::TokenKind;
-use futures::future::{join, join_all};
+use futures::future::join;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -85,6 +87,7 @@ fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> C
         quorum: health.quorum(),
         broken_links: health.topology.broken_links().into_iter().map(names_of_ends).collect(),
         changing: status.changing,
+        forming: world.cluster.is_forming(),
         incomplete: status.incomplete,
         storage_degraded: status.storage_degraded,
         rules: crate::handle::rules_health(world, hub.clock().now(), is_halted),
@@ -96,9 +99,14 @@ fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> C
 /// Returns the operator's warnings, such as outages, a filling disk or an unfinished upgrade.
 fn warnings(rest: &RestState, world: &World, health: &ClusterHealth<'_>) -> Vec<String> {
     let mut warnings = health.warnings();
+    if let Some(count) = world.cluster.awaited_voter_count() {
+        warnings.push(format!("The cluster is still forming, and accepts no work until all of its {count} nodes vote"));
+    }
     warnings.extend(bodies::outages(world));
     warnings.extend(rest.peers.disk_warning());
-    if health.status.voters().len() == 2 {
+    // Do not advise adding a third node while one is catching up.
+    let is_growing = health.leader.is_some() && world.cluster.members().count() > 2;
+    if health.status.voters().len() == 2 && !is_growing {
         let without_leader = "The two nodes need each other: start the other one or, if it is lost for good, recover \
                               the cluster from this one, as the manual describes under \"Loss of quorum\"";
         warnings.push(if health.leader.is_some() { TWO_NODES_WARNING } else { without_leader }.into());
@@ -196,6 +204,8 @@ impl View<'_> {
 }
 
 /// Creates a one-time join token for a node.
+///
+/// The token stops working if the API key that created it is revoked, or that key's user is removed.
 #[utoipa::path(post, path = "/v1/cluster/members", operation_id = "inviteNode", tag = "cluster", request_body = InviteRequest,
     responses((status = 201, body = NodeInvite)), security(("key" = ["operate-cluster"])))]
 pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
@@ -205,14 +215,52 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
     // A replayed request gets the original invitation's expiry, and no token, because only its digest is stored.
-    let recorded_expiry = hub.read(|world| {
-        world.cluster.invites().find(|(_, sent)| sent.index == committed.index).map(|(_, sent)| sent.expires_at)
-    });
+    let recorded_expiry = hub.read(|world| Some(world.cluster.invite_at(committed.index)?.1.expires_at));
     let invite = NodeInvite {
+        id: committed.index.to_string(),
         token: if committed.replayed { None } else { Some(token.encode()) },
         expires_at: recorded_expiry.unwrap_or(expires_at).to_string(),
     };
     Ok(request.created(&committed, None, &invite))
+}
+
+/// Lists the join tokens with which a node can still join, without their secrets.
+#[utoipa::path(get, path = "/v1/cluster/tokens", operation_id = "listJoinTokens", tag = "cluster", params(PageParams),
+    responses((status = 200, body = Page<JoinToken>)), security(("key" = ["operate-cluster"])))]
+pub async fn list_tokens(request: ApiRequest) -> ApiResult {
+    let paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
+    let view = request.view().await?;
+    let now = view.now();
+    view.respond(|world| {
+        let invites = world.cluster.invites().map(|(_, invite)| invite);
+        let mut usable = Vec::from_iter(invites.filter(|invite| world.check_node_invite(invite, now).is_ok()));
+        usable.sort_by_key(|invite| invite.index);
+        let listed = paging.in_order(usable.into_iter()).filter(|invite| paging.includes(invite.index.0));
+        Ok(paging.page_of(listed.map(|invite| (invite.index.0, join_token(world, invite))), world.head.events))
+    })
+}
+
+/// Revokes a join token that has not been used.
+#[utoipa::path(delete, path = "/v1/cluster/tokens/{id}", operation_id = "revokeJoinToken", tag = "cluster",
+    params(("id" = String, Path)), responses((status = 200, body = JoinToken)), security(("key" = ["operate-cluster"])))]
+pub async fn revoke_token(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("join token {id}"));
+    let invite = EventIndex(id.parse().map_err(|_| missing())?);
+    request.wait_for_consistency().await?;
+    let token = request.hub().read(|world| Some(join_token(world, world.cluster.invite_at(invite)?.1)));
+    let token = token.ok_or_else(missing)?;
+    let committed = request.commit(&Value::Null, NodeInviteRevoked { invite }).await?;
+    Ok(request.respond_committed(StatusCode::OK, &committed, &token))
+}
+
+fn join_token(world: &World, invite: &Invite) -> JoinToken {
+    let user = world.tenants.user_of(invite.created_with).and_then(|user| world.tenants.users().get(user));
+    JoinToken {
+        id: invite.index.to_string(),
+        created_with: invite.created_with.map(|key| key.to_string()),
+        user_name: user.map(|user| user.name.clone()),
+        expires_at: invite.expires_at.to_string(),
+    }
 }
 
 /// Removes a node from the cluster permanently.
@@ -233,8 +281,9 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             // Nodes check their files after every change of the voters. That usually takes only a moment, so wait
             // briefly before refusing the removal.
             let until = request.deadline.min(Instant::now() + SYNC_WAIT);
-            while let Err((problem, is_syncing)) = check_quorum(&request, node).await {
+            while let Err(StillNeeded { detail, fix, is_syncing }) = removal::check(&request.rest.peers, node).await {
                 if !is_syncing || Instant::now() >= until {
+                    let problem = Problem::new(Code::QuorumAtRisk, detail).with_fix(fix);
                     return Err(problem.with("syncing", is_syncing).into());
                 }
                 tokio::time::sleep(SYNC_WAIT / 10).await;
@@ -246,63 +295,6 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         response::json(StatusCode::OK, &NodeRemoval { id: node.to_string(), removed: true }),
         index,
     ))
-}
-
-/// Checks that `node` can be removed: a majority of the remaining voters must be healthy, and so have every file.
-/// A voter must also leave two of them behind, unless only one node remains.
-///
-/// # Errors
-/// 409, and whether enough nodes will be healthy once they have copied their files.
-async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem, bool)> {
-    let hub = request.hub();
-    let peers = &request.rest.peers;
-    let status = request.hub().log().status();
-    let others: Vec<NodeId> =
-        hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
-    let voters = status.voters();
-    let majority = others.iter().filter(|id| voters.contains(*id)).count() / 2 + 1;
-    let count_min = if voters.contains(&node) { others.len().min(voters::REDUNDANT_MIN) } else { 1 };
-    let quorum_size = majority.max(count_min);
-
-    let leader_view = peers.current_member_statuses().await.unwrap_or_default();
-    // The leader takes a moment to notice that a node is down, so ask each node as well.
-    let probes = others.iter().map(async |other| {
-        let info = if *other == hub.node() {
-            peers.node_info()
-        } else {
-            request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info
-        };
-        let health =
-            leader_view.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
-        let state = match member_state(health, Some(&info), &status) {
-            // A learner counts only once it votes, which is worth waiting for.
-            MemberState::Healthy | MemberState::Lagging if !voters.contains(other) => MemberState::Syncing,
-            state => state,
-        };
-        Some((state, info.blobs.blocked_count))
-    });
-    let states: Vec<(MemberState, u64)> = join_all(probes).await.into_iter().flatten().collect();
-    let count_unblocked = |wanted| states.iter().filter(|(state, blocked)| *state == wanted && *blocked == 0).count();
-    let healthy = count_unblocked(MemberState::Healthy);
-    let syncing = count_unblocked(MemberState::Syncing);
-    if healthy >= quorum_size {
-        return Ok(());
-    }
-
-    let blocked =
-        states.iter().filter(|(state, _)| *state == MemberState::Syncing).map(|(_, count)| *count).max().unwrap_or(0);
-    let (detail, fix) = if healthy + syncing >= quorum_size {
-        (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
-    } else if blocked > 0 {
-        let detail = format!("{} may exist only on an unreachable node", counted(blocked, "file"));
-        (detail, "start that node again, or force the removal to give up its files")
-    } else {
-        let detail = format!(
-            "without {node}, the cluster would have {healthy} of the {quorum_size} healthy voters that it needs"
-        );
-        (detail, "restore or add another node first")
-    };
-    Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= quorum_size))
 }
 
 /// Switches the cluster to the next format.

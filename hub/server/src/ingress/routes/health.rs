@@ -25,10 +25,13 @@ pub async fn livez() -> Response {
 /// Reports whether the node is ready to serve requests.
 ///
 /// A node is ready if it can reach the leader and a majority of the voters, has caught up, can write to its disks, and
-/// is neither halted by a bug nor shutting down.
+/// is neither halted by a bug nor shutting down. A declared cluster also has to have formed.
+///
+/// Use it without `role` to choose nodes for requests. With `role=voter`, it tells a rolling restart that the next node
+/// may be stopped.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
     params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),
-        ("role" = Option<String>, Query, description = "Report ready only on the leader")),
+        ("role" = Option<String>, Query, description = "`leader` reports ready only on the leader, and `voter` only on a node that votes and has every file")),
     responses((status = 200, description = "The node is ready", body = Health), (status = 503, description = "The node is not ready", body = Health)), security(()))]
 pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let query = query::read(&parts.uri, rest.operations.find(&parts))?;
@@ -40,6 +43,7 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     let has_room = !status.storage_degraded || hub.is_leader();
     let mut checks = vec![
         ("leader", leader.is_some()),
+        ("formed", hub.has_formed()),
         ("majority", hub.fitness() != Fitness::CutOff),
         ("caught_up", behind < LAG_ENTRIES_MAX && !status.repairing),
         ("storage", has_room && hub.blob_health().error.is_none() && !hub.disks().slowest().hangs()),
@@ -48,7 +52,11 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
     ];
     match query.iter().find(|(name, _)| name == "role") {
         Some((_, role)) if role == "leader" => checks.push(("is_leader", leader == Some(hub.node()))),
-        Some(_) => return Err(Problem::bad_parameter("role", "expected `leader`").into()),
+        Some((_, role)) if role == "voter" => checks.extend([
+            ("is_voter", !status.changing && status.voters().contains(&hub.node())),
+            ("has_files", hub.blob_health().is_complete(&status)),
+        ]),
+        Some(_) => return Err(Problem::bad_parameter("role", "expected `leader` or `voter`").into()),
         None => {}
     }
     let ok = checks.iter().all(|(_, passed)| *passed);

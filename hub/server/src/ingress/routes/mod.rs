@@ -158,6 +158,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(cluster::show))
         .routes(routes!(cluster::summary))
         .routes(routes!(cluster::invite))
+        .routes(routes!(cluster::list_tokens))
+        .routes(routes!(cluster::revoke_token))
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::transfer))
         .routes(routes!(cluster::start_upgrade))

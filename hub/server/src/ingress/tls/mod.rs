@@ -1,4 +1,5 @@
-//! TLS for REST: the cluster's CA, which also signs receipts, and the certificate that a node serves, which it issues itself or is given.
+//! TLS for REST: the cluster's CA, which also signs receipts, and the certificate that a node serves, which it issues
+//! itself or is given.
 
 pub mod receipts;
 #[cfg(test)]
@@ -101,6 +102,14 @@ impl RestCa {
         set_validity(&mut params);
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok(RestCa { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
+    }
+
+    /// Returns the key pair that every node presents to an agent whose token was made before the cluster.
+    ///
+    /// It is derived from the CA's key, because that is the one secret that all nodes of a cluster keep.
+    pub fn identity(&self) -> forge_network::Identity {
+        let seed = blake3::derive_key("forge-hub 2027 cluster identity v1", self.key.trim().as_bytes());
+        forge_network::Identity::from_seed(seed)
     }
 
     /// Issues a server certificate for these host names or IP addresses, given without ports.

@@ -73,7 +73,7 @@ impl TestHub {
         let addresses = Addresses { agents: address.address.clone(), ..Addresses::default() };
         let public_key = identity.public_key();
         let admin_key = Digest([2; 32]);
-        let genesis = Genesis { addresses, public_key, admin_key };
+        let genesis = Genesis { addresses, public_key, admin_key, declared: None };
         let as_log: Arc<dyn Log> = log.clone();
         let adapters = &forge_adapters::Registry;
         genesis::found(&as_log, &committed, &genesis, &clock, adapters).await.expect("create the cluster");
