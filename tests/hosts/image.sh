@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the container file with the binary $FORGE, on a base made from Debian's packages, so that it needs no registry.
-#   image.sh ARCHIVE   writes the image localhost/forge-hub:test to this file
+#   image.sh ARCHIVE            writes the image localhost/forge-hub:test to this file
+#   image.sh ARCHIVE HAPROXY    also writes a stand-in for HAProxy's official image, with Debian's package
 set -euo pipefail
 repository=$(cd "$(dirname "$0")/../.." && pwd)
 cache=${VM_BASE:-${XDG_CACHE_HOME:-$HOME/.cache}/forge-hosts}/containers
@@ -40,3 +41,15 @@ python3 -m zipfile --create "../files/forge_hub-0-py3-none-linux_$(uname -m).whl
 
 buildah build --quiet --isolation chroot --build-arg BASE=localhost/base --file "$repository/hub/packaging/Containerfile" \
     --tag "docker-archive:$1:localhost/forge-hub:test" ../files
+
+if [ $# -gt 1 ]; then
+    cat > "$scratch/Containerfile" <<'FILE'
+FROM localhost/base
+RUN apt-get update && apt-get install --yes --no-install-recommends haproxy
+USER haproxy
+CMD ["haproxy", "-W", "-db", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]
+STOPSIGNAL SIGUSR1
+FILE
+    buildah build --quiet --format docker --isolation chroot --file "$scratch/Containerfile" \
+        --tag "docker-archive:$2:docker.io/library/haproxy:lts" ../files
+fi

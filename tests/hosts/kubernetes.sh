@@ -5,6 +5,8 @@
 # All of it runs under unprivileged IDs in namespaces of its own, so the kubelet cannot change the machine's sysctls or
 # cgroups, and nothing outlives the command. Seccomp, users and capabilities are real; CPU and memory limits are not.
 # Pods need `hostNetwork: true`, and reach a hub that the command starts on 127.0.0.1.  It starts in a new folder, with the logs.
+# With POD_NETWORK=1, pods get a bridge instead, and those of headless Services get names. That also needs Debian's
+# containernetworking-plugins, dnsmasq-base and jq. Cluster IPs still lead nowhere.
 set -eu
 if [ -z "${RIG:-}" ]; then
     export RIG=$(mktemp -d); chown 100000:100000 "$RIG"; chmod 755 "$RIG"
@@ -28,7 +30,12 @@ cat > image.json <<E
  "rootfs": {"type": "layers", "diff_ids": ["sha256:$(sha256sum layer.tar | cut -c-64)"]}}
 E
 echo '[{"Config": "image.json", "RepoTags": ["rig.test/base:1"], "Layers": ["layer.tar"]}]' > manifest.json
-echo '{"cniVersion": "0.3.1", "name": "unused", "type": "loopback"}' > cni/unused.conf
+if [ -n "${POD_NETWORK:-}" ]; then
+    echo '{"cniVersion": "0.3.1", "name": "pods", "type": "bridge", "isGateway": true,
+           "ipam": {"type": "host-local", "subnet": "203.0.113.0/24", "routes": [{"dst": "0.0.0.0/0"}]}}' > cni/pods.conf
+else
+    echo '{"cniVersion": "0.3.1", "name": "unused", "type": "loopback"}' > cni/unused.conf
+fi
 cat > containerd.toml <<E
 version = 2
 [plugins."io.containerd.grpc.v1.cri"]
@@ -38,10 +45,12 @@ disable_apparmor = true
 restrict_oom_score_adj = true
 containerd.snapshotter = "native"
 cni.conf_dir = "$RIG/cni"
+cni.bin_dir = "/usr/lib/cni"
 E
 cat > kubelet.yaml <<E
 --- {apiVersion: kubelet.config.k8s.io/v1beta1, kind: KubeletConfiguration, featureGates: {KubeletInUserNamespace: true},
  cgroupsPerQOS: false, enforceNodeAllocatable: [], failSwapOn: false, makeIPTablesUtilChains: false, resolvConf: "",
+ clusterDNS: [192.0.2.1], clusterDomain: cluster.local,
  localStorageCapacityIsolation: false, evictionHard: {memory.available: 1Mi}, imageGCHighThresholdPercent: 100,
  authentication: {anonymous: {enabled: true}, webhook: {enabled: false}}, authorization: {mode: AlwaysAllow}}
 E
@@ -63,4 +72,20 @@ for part in controller-manager scheduler; do kube-$part --kubeconfig kubeconfig 
 kubelet --kubeconfig kubeconfig --config kubelet.yaml --node-ip 192.0.2.1 --volume-plugin-dir /run/plugins &> kubelet.log &
 retry kubectl wait --for condition=Ready node/node --timeout 1s
 retry kubectl get serviceaccount default
+
+# Like a cluster's DNS, names only the endpoints that are ready, or whose Service publishes them regardless.
+serve_names() {
+    : > names
+    dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/cluster.local/ --addn-hosts="$RIG/names" --listen-address 192.0.2.1 &
+    while sleep 1; do
+        kubectl get endpointslices --output json | jq --raw-output '.items[] | .metadata.labels["kubernetes.io/service-name"] as $service
+            | .endpoints[]? | select(.conditions.ready and .hostname) | "\(.addresses[0]) \(.hostname).\($service).default.svc.cluster.local"' > names.new &&
+            mv names.new names && kill -HUP $!
+    done
+}
+if [ -n "${POD_NETWORK:-}" ]; then
+    serve_names &> names.log &
+    printf 'nameserver 192.0.2.1\nsearch default.svc.cluster.local\noptions ndots:5\n' > resolv.conf
+    mount --bind resolv.conf /etc/resolv.conf
+fi
 "$@"
