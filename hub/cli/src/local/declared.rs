@@ -138,7 +138,7 @@ pub fn write_secrets(global: &Global, options: &SecretsOptions) -> CommandResult
     if options.existing {
         let nodes = options.write_for_nodes(&ClusterSecret::new(rand::random(), None))?;
         output::object(global.format, &Written { nodes, ..Written::default() }, &WRITTEN[..1]);
-        output::note(global.format, "Give it to all nodes, and restart them one at a time.");
+        output::note(global.format, "Give it to all nodes, and restart them one at a time. Recreate containers.");
         return Ok(0);
     }
 
