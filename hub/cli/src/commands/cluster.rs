@@ -38,8 +38,9 @@ Common tasks:
 
 const STATUS_HELP: &str = "\
 Exit codes:
-  0   Every voter is healthy and can reach the others
-  11  The cluster works, but a voter is not healthy, a link is broken, or data is damaged
+  0   Every node votes, is healthy and can reach the others
+  11  The cluster works, but a node is unhealthy or does not vote yet,
+      a link is broken, or data is damaged
   8   The cluster has no working leader, most of its disks hang, or no node responds";
 
 #[derive(Subcommand)]

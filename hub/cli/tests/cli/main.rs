@@ -114,7 +114,7 @@ impl Home {
         let output = self.run(&[arguments, &["-o", "json"]].concat());
         let status: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {}", output.stderr));
         let members = status["members"].as_array().expect("a list of members");
-        let is_whole = members.iter().all(|member| member["voter"] == false || member["state"] == "healthy")
+        let is_whole = members.iter().all(|member| member["voter"] == true && member["state"] == "healthy")
             && status["broken_links"].as_array().is_some_and(Vec::is_empty);
         let code = match (status["leader"].is_null(), is_whole) {
             (true, _) => 8,
