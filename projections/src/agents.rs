@@ -37,8 +37,8 @@ use core::ops::Index;
 use forge_event::limits::{CPUS_MAX, NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{
     AgentDrained, AgentEnrolled, AgentId, AgentJoined, Capabilities, CommandConsent, EnrolmentCreated, Epoch, Event,
-    EventIndex, Features, MachineEnded, MachineRequested, NodeId, ProviderCreated, ProviderId, Requirements, Timestamp,
-    limits,
+    EventIndex, Features, MachineEnded, MachineRequested, NodeId, ProcessId, ProviderCreated, ProviderId, Requirements,
+    Timestamp, limits,
 };
 use serde::{Deserialize, Serialize};
 
@@ -108,6 +108,9 @@ pub struct Agent {
     pub capabilities: Capabilities,
     /// Why the agent's release was rejected, unless it has had a session since.
     pub incompatibility: Option<String>,
+    /// The process that had the latest session, if the agent could tell.
+    #[serde(default)]
+    pub process: Option<ProcessId>,
 }
 
 impl Agent {
@@ -378,6 +381,7 @@ impl Agents {
                 self.losses.note_connection(lost, now);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
+                agent.process = e.process;
                 // A drain outlasts a session, so an agent cannot lift it by reconnecting.
                 let draining = agent.drain.is_some();
                 agent.session =

@@ -6,7 +6,8 @@
 //! It has three layers, and each depends only on the ones listed before it:
 //!
 //! 1. The subsystems own the state: [`cluster`], [`tenants`], [`agents`], [`jobs`], [`ledger`], [`scheduler`],
-//!    [`aggregation`] and [`verification`]. Their fields are private.
+//!    [`aggregation`] and [`verification`]. Their fields are private. The scheduler also keeps the records of the
+//!    [`judge`].
 //! 2. [`World`] holds them side by side and answers queries that need several of them.
 //! 3. [`rules`] admits facts, routes events to the subsystems and derives decisions. [`explain`], [`export`] and
 //!    [`replay`] build on it.
@@ -25,6 +26,7 @@ pub mod explain;
 pub mod export;
 pub mod genesis;
 pub mod jobs;
+pub mod judge;
 pub mod ledger;
 pub mod replay;
 pub mod rules;

@@ -29,6 +29,8 @@ pub(crate) struct Tasks {
     pub authors: BTreeMap<ShardIndex, AgentId>,
     /// The agents that have saved a checkpoint of each task.
     pub checkpoint_authors: BTreeSet<(ShardIndex, AgentId)>,
+    /// Whether the tasks run in place, and so never run again unasked.
+    pub run_in_place: bool,
     retries: u64,
     /// The agent of each task's latest failure.
     last_failed_by: BTreeMap<ShardIndex, AgentId>,
@@ -86,10 +88,9 @@ impl Outcomes {
         match event {
             Event::JobSubmitted(e) if forge_tasks::has_tasks(&e.kind) && !e.asks_for_verification() => {
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
-                self.jobs.insert(
-                    JobId::from_event(index),
-                    Tasks { retries: spec["retries"].as_u64().unwrap_or(0), ..Tasks::default() },
-                );
+                let retries = spec["retries"].as_u64().unwrap_or(0);
+                let run_in_place = !spec["in_place"].is_null();
+                self.jobs.insert(JobId::from_event(index), Tasks { retries, run_in_place, ..Tasks::default() });
             }
             Event::JobDeleted(e) => drop(self.jobs.remove(&e.job)),
             _ => {}
@@ -162,7 +163,7 @@ impl Tasks {
                 self.authors.insert(task, agent);
                 self.end(task, End::Succeeded)
             }
-            Outcome::Interrupted => Ok(()),
+            Outcome::Interrupted if !self.run_in_place => Ok(()),
             Outcome::Checkpointed(_) => {
                 self.checkpoint_authors.insert((task, agent));
                 Ok(())

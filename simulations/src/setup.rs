@@ -12,14 +12,14 @@ use forge_adapters::Registry;
 use forge_event::{
     Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact, KeyId,
     NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, RequestOrigin,
-    RetentionChanged, SearchesLimited, Timestamp,
+    RetentionChanged, SearchesLimited, Timestamp, UserConsentSet,
 };
 use forge_hub::Hub;
 use forge_hub::cluster::genesis;
 use forge_log::Log;
 use forge_network::Identity;
 use forge_projections::Command;
-use forge_projections::genesis::{ADMIN_KEY, Declared, Genesis, PROJECT};
+use forge_projections::genesis::{ADMIN, ADMIN_KEY, Declared, Genesis, PROJECT};
 use forge_rule_simulations::START_MS;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -147,6 +147,8 @@ pub async fn agents(
             ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into(),
         )
         .await?;
+        let trust = UserConsentSet { user: ADMIN, provider, is_allowed: true };
+        admin(cluster, &format!("trust {name}"), trust.into()).await?;
         providers.push(provider);
     }
     let mut all = Vec::new();

@@ -190,6 +190,7 @@ fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace
         clients.spawn(Client::new(plan.clients + 3, plan, surroundings).run_team());
         clients.spawn(Client::new(plan.clients + 4, plan, surroundings).run_verified());
         clients.spawn(Client::new(plan.clients + 6, plan, surroundings).run_watcher());
+        clients.spawn(Client::new(plan.clients + 7, plan, surroundings).run_in_place());
     }
     if plan.has_blob_quota {
         clients.spawn(Client::new(plan.clients + 5, plan, surroundings).run_quota());

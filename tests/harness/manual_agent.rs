@@ -65,6 +65,7 @@ impl ManualAgent {
             crashed: Vec::new(),
             incarnation: stored.incarnation,
             epoch: None,
+            process: None,
             agent: stored.agent,
             cpus,
             capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), python) },
@@ -147,7 +148,12 @@ impl Attempt {
 
     /// Reports a failure and waits until it is recorded.
     pub async fn failed(mut self, code: &str, detail: &str) {
-        self.write(&frame::encode(&AgentToHub::Failed { code: code.into(), detail: detail.into() })).await;
+        self.write(&frame::encode(&AgentToHub::Failed {
+            code: code.into(),
+            detail: detail.into(),
+            never_started: false,
+        }))
+        .await;
         assert_eq!(self.response().await, HubToAgent::FailureRecorded);
     }
 

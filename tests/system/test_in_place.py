@@ -160,7 +160,7 @@ def test_broken_machine_does_not_drain_a_queue_of_single_jobs(team):
     team.add_agent("sound", "--in-place", cpus=1)
     jobs = team.sh("for n in $(seq 30); do forge sbatch --wrap 'until [ -e go ]; do sleep 0.1; done'; done")
     team.add_agent("broken", "--in-place --launcher false", cpus=1)
-    wait_until(lambda: "have all failed on" in team.forge("explain last"))
+    wait_until(lambda: "Tasks keep failing on" in team.forge("explain last"))
     Path("go").touch()
     codes = [team.run([FORGE, "job", "wait", job]).returncode for job in re.findall(r"\d+", jobs)]
     assert 3 <= codes.count(3) <= 7, codes

@@ -180,6 +180,10 @@ impl Capabilities {
     }
 }
 
+/// A random number that an agent draws when it starts, which tells that process from the agent's others.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ProcessId(pub u64);
+
 /// An agent connected to a node and started a session.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentJoined {
@@ -194,6 +198,8 @@ pub struct AgentJoined {
     /// The tasks that the agent kept running while disconnected. It regains lost leases, unless another agent has the
     /// task.
     pub held: Vec<LeaseId>,
+    /// The process that has connected. `None` means that the agent cannot tell, so it may have restarted.
+    pub process: Option<ProcessId>,
 }
 
 /// The user whom an agent names as its owner has confirmed that, so it may get their environment.

@@ -146,6 +146,9 @@ pub struct ShardReportedFailed {
     pub attempt: AttemptNumber,
     pub shards: Runs,
     pub code: FailureCode,
+    /// The agent's promise that these tasks have not started, and never will under this lease. Only that lets a task
+    /// which runs in place be attempted again.
+    pub never_started: bool,
 }
 
 /// Shards went back into the queue for another attempt.

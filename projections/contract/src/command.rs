@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
     Addresses, AgentId, BlobRecorded, Capabilities, Checks, Digest, Epoch, EventIndex, Fact, FailureCode, JobId,
-    JobInputsListed, LeaseId, NodeId, Place, RecordedResult, Run, StagePlanned, Timestamp,
+    JobInputsListed, LeaseId, NodeId, Place, ProcessId, RecordedResult, Run, StagePlanned, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,7 @@ pub enum Command {
         capabilities: Capabilities,
         crashed: Vec<LeaseId>,
         held: Vec<LeaseId>,
+        process: Option<ProcessId>,
     },
     /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
     ///
@@ -49,7 +50,7 @@ pub enum Command {
     /// command that arrives once they have been signed, when it no longer remembers them.
     Deliver { agent: AgentId, epoch: Epoch, after: u64, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
-    ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, log: String },
+    ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, never_started: bool, log: String },
     /// Records nothing, and is answered once all commands that the leader received before it have been committed.
     Flush,
     /// A `job.submitted` fact, and the job's plan. The response is the fact's, whether or not the plan is admitted.

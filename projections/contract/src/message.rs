@@ -141,7 +141,11 @@ pub fn of_task(abandonment: &Abandonment) -> String {
         }
         Abandonment::Lost { attempt, reason } => format!("no result after attempt {attempt} ({reason})"),
         Abandonment::InPlace(reason, reported) => {
-            let ending = reported.as_ref().map_or(reason.ending().meaning.into(), |reported| quote("", reported));
+            let ending = match reported {
+                Some(reported) => quote("", reported),
+                None if *reason == RequeueReason::Revoked => "The agent restarted, or did not return in time.".into(),
+                None => reason.ending().meaning.into(),
+            };
             format!("it may have started, and a task that runs in place is not repeated. {ending}")
         }
         Abandonment::Crashed => format!("it {CRASHED}"),

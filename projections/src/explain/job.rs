@@ -81,9 +81,24 @@ impl Explainer<'_> {
         Some((reason.into(), Remedy::Rerun(id)))
     }
 
+    /// Returns a sentence to append to the reason why a job waits or has failed, if the job has to do without suitable
+    /// agents because they were outvoted. Otherwise the text is empty.
+    pub fn note_on_restrictions(&self, job: &Job) -> String {
+        let is_affected = match &job.error {
+            Some(failure) => matches!(failure, Failure::Tasks { .. } | Failure::TasksNotStarted { .. }),
+            None => job.ended.is_none(),
+        };
+        let Some(stage) = job.stages.first().filter(|_| is_affected) else { return String::new() };
+        match self.scheduler.fleet().restricted_count(&stage.demand) {
+            0 => String::new(),
+            1 => ". 1 suitable agent was outvoted, and gets only verified work".into(),
+            count => format!(". {count} suitable agents were outvoted, and get only verified work"),
+        }
+    }
+
     /// Explains how a job ended, and adds any doubts about its results. `ended` is the event that finished it.
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
-        let mut why = Why::new(Reason::JobFinished, ended, outcome(id, job));
+        let mut why = Why::new(Reason::JobFinished, ended, outcome(id, job) + &self.note_on_restrictions(job));
         if let Some((reason, remedy)) = self.recall(id, job) {
             why.headline += &format!(", but is recalled: {reason}");
             why.suggestions.push(remedy);

@@ -90,7 +90,12 @@ impl Explainer<'_> {
         let work = self.scheduler.work(id)?;
         if let Some(shard) = work.next_shard() {
             let shard = ShardId { job: id, shard };
-            return Some(Why { next_shard: Some(shard), ..self.why_pending(shard, job, work, supplies) });
+            let mut why = Why { next_shard: Some(shard), ..self.why_pending(shard, job, work, supplies) };
+            // If no agent matches at all, the headline names the restriction already.
+            if why.code != Reason::NoMatchingAgent {
+                why.headline += &self.note_on_restrictions(job);
+            }
+            return Some(why);
         }
         if job.running_count() == 0 && self.awaiting_verdict_count(id) > 0 {
             let headline = "Waiting for a task that has failed provisionally to run on another agent";
@@ -189,15 +194,20 @@ impl Explainer<'_> {
         let headline = match objection {
             Objection::Building => return self.why_building(job),
             Objection::Failures => "Failures in this job rule out the agents that have room".into(),
-            Objection::FailingInPlace(agent) => {
+            Objection::Failing { agent, until, is_compared } => {
                 let host = &self.agents[agent].capabilities.host;
-                format!("The last tasks in place have all failed on {host} ({agent}), so it gets none for a while")
+                let comparison = if is_compared { ", although they work on another machine" } else { "" };
+                let left = time_left(self.at, until);
+                format!("Tasks keep failing on {host} ({agent}){comparison}, so it gets its next one in {left}")
             }
             Objection::NotIndependent if self.jobs[job].independence() == Independence::Provider => {
                 "Waiting for another provider's machine to check the task's result".into()
             }
             Objection::NotIndependent => "Waiting for another machine to check the task's result".into(),
-            Objection::OtherCpuClass => "Waiting for a machine of a CPU class in which the task can be checked".into(),
+            Objection::OtherClass if self.jobs[job].uses_gpu() => {
+                "Waiting for a machine with a CPU class and a GPU model on which the task can be checked".into()
+            }
+            Objection::OtherClass => "Waiting for a machine of a CPU class in which the task can be checked".into(),
             Objection::Unsettled => "The agents that have room are waiting for others to check their results".into(),
             Objection::OtherBuilds => "Waiting for an agent with the software build that the job has to use".into(),
             Objection::LeavesTooSoon => "The agents that have room will shut down too soon for this task".into(),

@@ -231,6 +231,11 @@ impl Job {
         self.tasks().map(|tasks| tasks.counts).unwrap_or_default()
     }
 
+    /// Returns whether the job's shards require a GPU.
+    pub fn uses_gpu(&self) -> bool {
+        self.stages.first().is_some_and(|stage| stage.demand.required.gpu.is_some())
+    }
+
     /// Returns the program that a job of tasks runs, unless the job had finished before it was imported.
     pub fn program(&self) -> Option<ProgramId> {
         self.tasks()?.program

@@ -48,7 +48,8 @@ pub struct DisputedResult {
     pub product: Digest,
     /// Whether a majority had another result.
     pub is_outvoted: bool,
-    /// Whether that majority needed other classes of CPU. The agent then leaves the job, and nothing else follows.
+    /// Whether that majority needed other classes of CPU or models of GPU. The agent then leaves the job, and nothing
+    /// else follows.
     #[serde(default)]
     pub is_blameless: bool,
 }
@@ -81,7 +82,7 @@ pub struct CheckCounts {
 pub struct TaskVerification {
     pub independence: Independence,
     pub counts: CheckCounts,
-    /// Whether any task's results were compared across classes of CPU.
+    /// Whether any task's results were compared across classes of CPU or models of GPU.
     pub has_mixed_classes: bool,
     /// The agents that have lost a dispute. They take no further part in the job.
     pub outvoted: Vec<AgentId>,

@@ -106,6 +106,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             agents::enrolled(world, e);
         }
         Event::AgentJoined(e) => {
+            let is_same_process = e.process.is_some() && e.process == world.agents[e.agent].process;
             world.agents.apply(event, now);
             world.scheduler.connect(e, &world.cluster, now);
             agents::availability_changed(world, e.agent);
@@ -113,7 +114,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             builtin::trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
             tasks::vanishing::survived(world, e);
-            task_leases::end_after_restart(world, e);
+            tasks::consequences::inherit_restrictions(world, e);
+            if !is_same_process {
+                task_leases::end_after_restart(world, e);
+            }
             tasks::resumption::agent_joined(world, e);
             // The new session may allow less than the previous one did, so the agent loses the tasks that it may no
             // longer run.
@@ -179,7 +183,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::TaskSettled(e) => tasks::verdicts::settled(world, e, adapters),
         Event::AgentExcluded(e) => tasks::consequences::excluded(world, e),
         Event::AgentReadmitted(e) => tasks::consequences::readmitted(world, e),
-        Event::AgentCleared(e) => world.scheduler.fleet_mut().clear_outvoted(e.project, e.agent),
+        Event::AgentCleared(e) => {
+            world.scheduler.fleet_mut().clear_outvoted(e.project, e.agent);
+            agents::restart_absence(world, e.agent);
+        }
 
         Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
         Event::TasksReused(e) => tasks::reuse::apply_part(world, e),

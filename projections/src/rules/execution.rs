@@ -19,7 +19,7 @@ use crate::aggregation::UnsignedResult;
 use crate::demand::Demand;
 use crate::jobs::{Execution, Job};
 use crate::rejection::{Admitted, Rejection};
-use crate::scheduler::{EndedLease, LeaseEnd};
+use crate::scheduler::{EndedLease, FailureReport, LeaseEnd};
 use crate::world::World;
 use alloc::format;
 use forge_event::{
@@ -360,10 +360,10 @@ pub fn handed_back(world: &mut World, end: LeaseEnd<'_>, built_for: &[LeaseId]) 
 /// Requeues shards after an attempt by `agent`, and gives up on those that have reached a limit.
 ///
 /// A task then fails alone, whereas a shard of a built-in kind fails its job.
-pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, report: Option<FailureReport>) {
     match d.world.jobs[e.job].execution {
-        Execution::BuiltIn { .. } => builtin::retries::requeue(d, e, agent, reported),
-        Execution::Tasks(_) => tasks::attempts::requeue(d, e, agent, reported),
+        Execution::BuiltIn { .. } => builtin::retries::requeue(d, e, agent, report.map(|report| report.diagnostic)),
+        Execution::Tasks(_) => tasks::attempts::requeue(d, e, agent, report),
     }
 }
 

@@ -72,9 +72,10 @@ pub fn restore_interrupted(d: &mut Decider<'_>) {
     }
 }
 
-/// Ends the leases of tasks that run in place, if the agent that has just joined would start them a second time.
+/// Ends the leases of tasks in place that an earlier process of the agent may have started. The process that has just
+/// joined would start them a second time.
 pub fn end_after_restart(world: &mut World, e: &AgentJoined) {
-    for (job, attempt, shards) in in_place::leases_at_risk(world, e) {
+    for (job, attempt, shards) in in_place::forgotten_leases(world, e) {
         world.working_on(job);
         let end = LeaseEnd { agent: e.agent, job, attempt, shards: &shards, freed_by: world.batch.index };
         end_without_result(world, end, RequeueReason::Revoked, None);

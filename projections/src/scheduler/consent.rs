@@ -13,7 +13,9 @@ use super::{AgentClass, Fleet, Scheduler};
 use crate::cluster::Deadline;
 use crate::demand::Demand;
 use crate::jobs::Jobs;
+use crate::judge::AGREEMENTS_MIN;
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 use forge_event::{
     AgentId, EventIndex, Features, JobId, ProjectConsentSet, ProjectId, ProviderId, UserConsentSet, UserId,
 };
@@ -42,16 +44,16 @@ pub enum Refusal {
     Outvoted,
 }
 
-/// An outvoted agent gets a project's unchecked work again after this many confirmed results.
-const AGREEMENTS_MIN: u8 = 5;
-
 /// Why an agent gets no unchecked work of a project.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Outvoted {
-    /// The job in which it was first outvoted.
+    /// The job in which it was first outvoted, or in which an earlier agent on its machine was.
     pub job: JobId,
     /// How often it still has to agree with other machines.
     pub agreements_left: u8,
+    /// Whether the agent has left, and a new agent on its machine has the same restriction.
+    #[serde(default)]
+    pub is_inherited: bool,
 }
 
 impl Fleet {
@@ -165,7 +167,27 @@ impl Fleet {
 
     pub(crate) fn set_outvoted(&mut self, project: ProjectId, agent: AgentId, job: JobId) {
         let job = self.outvoted_in(project, agent).map_or(job, |earlier| earlier.job);
-        self.outvoted.insert((project, agent), Outvoted { job, agreements_left: AGREEMENTS_MIN });
+        self.outvoted.insert((project, agent), Outvoted { job, agreements_left: AGREEMENTS_MIN, is_inherited: false });
+    }
+
+    /// Gives an agent the restrictions of its predecessor, which keeps them too in case it returns.
+    pub(crate) fn pass_on_outvotes(&mut self, predecessor: AgentId, heir: AgentId) {
+        for (project, outvoted) in Vec::from_iter(self.outvotes(predecessor)) {
+            self.outvoted.insert((project, heir), Outvoted { is_inherited: false, ..outvoted });
+            self.outvoted.insert((project, predecessor), Outvoted { is_inherited: true, ..outvoted });
+        }
+    }
+
+    /// Returns the number of connected agents that could run shards with this demand if they were not restricted.
+    pub fn restricted_count(&self, demand: &Demand) -> usize {
+        let Some(needed) = &demand.consent else { return 0 };
+        let is_suitable = |id: &AgentId| {
+            self[*id].is_connected
+                && self.refusal(*id, demand) == Some(Refusal::Outvoted)
+                && self[*id].capacity.covers(demand.resources())
+                && self.class_of(*id).is_some_and(|class| class.meets(demand))
+        };
+        self.outvoted_of(needed.project).filter(is_suitable).count()
     }
 
     /// Counts a confirmed result towards clearing an outvoted agent.

@@ -8,8 +8,8 @@
 
 use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
+use crate::judge::ReportedOutcomes;
 use crate::tenants::Upload;
-use crate::verification::ReportedOutcomes;
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptLimit, AttemptNumber, Digest, DurationMs, RequeueReason, Resources};

@@ -21,7 +21,7 @@
 
 use super::FleetAgent;
 use super::leases::Released;
-use super::pending_work::{EndedLease, LostRace};
+use super::pending_work::{EndedLease, FailureReport, LostRace};
 use super::terms::{Terms, halfway};
 use super::timing::Sample;
 use super::{Grant, Scheduler};
@@ -29,8 +29,8 @@ use crate::cluster::{Cluster, Now};
 use crate::jobs::{Job, Jobs};
 use alloc::collections::BTreeMap;
 use forge_event::{
-    AgentId, AttemptNumber, Diagnostic, DurationMs, Elapsed, EventIndex, JobId, LeaseId, RequeueReason, Resources,
-    ResultAccepted, Role, Run, Runs, ShardAssigned, ShardIndex, ShardRequeued,
+    AgentId, AttemptNumber, DurationMs, Elapsed, EventIndex, JobId, LeaseId, RequeueReason, Resources, ResultAccepted,
+    Role, Run, Runs, ShardAssigned, ShardIndex, ShardRequeued,
 };
 
 /// When an attempt counts as a straggler, as `(factor, min_ms)`: once it has taken `factor` times the job's median
@@ -71,7 +71,7 @@ pub(crate) struct Acceptance {
 /// The circumstances in which leases ended without a result.
 pub(crate) struct LeaseFailure {
     pub reason: RequeueReason,
-    pub reported: Option<Diagnostic>,
+    pub reported: Option<FailureReport>,
     pub blames_agent: bool,
     /// The event that ended the leases.
     pub cause: EventIndex,

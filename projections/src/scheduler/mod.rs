@@ -37,7 +37,7 @@
 //!
 //! [`shards`] has the state of each shard, and [`history`] what follows from its ended attempts. For tasks, [`starts`]
 //! limits how many start at once, and [`attempts`] has what agents report while they run. The scheduler also stores
-//! the [`TrackRecords`] and the votes on tasks, but their logic is in [`verification`](crate::verification).
+//! the [`TrackRecords`] and the votes on tasks, but their logic is in the [`judge`](crate::judge).
 //!
 //! # Invariants
 //!
@@ -81,7 +81,7 @@ pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
 pub use history::{FailedAttempts, History};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
-pub(crate) use pending_work::EndedLease;
+pub(crate) use pending_work::{EndedLease, FailureReport};
 pub(crate) use queue::{FreeCapacity, Passed, QueueEntry, QueuePosition, RequirementClass};
 pub(crate) use shards::ShardPosition;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
@@ -97,7 +97,7 @@ use crate::cluster::{Cluster, Now};
 use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
 use crate::jobs::{EndedAttempt, Job, Jobs};
-use crate::verification::TrackRecords;
+use crate::judge::TrackRecords;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};

@@ -14,13 +14,21 @@ use forge_event::{
     AgentId, AttemptLogged, Diagnostic, EventIndex, JobId, LeaseId, ShardIndex, ShardReportedFailed, ShardRequeued,
 };
 
+/// An agent's own account of why its attempt has no result.
+#[derive(Clone, Debug)]
+pub(crate) struct FailureReport {
+    pub diagnostic: Diagnostic,
+    /// See [`ShardReportedFailed::never_started`].
+    pub never_started: bool,
+}
+
 /// Leases that ended without a result, whose shards have to be requeued.
 #[derive(Clone, Debug)]
 pub(crate) struct EndedLease {
     pub agent: AgentId,
     /// The decision that has to follow.
     pub requeue: ShardRequeued,
-    pub reported: Option<Diagnostic>,
+    pub reported: Option<FailureReport>,
     /// The event that ended the leases.
     pub cause: EventIndex,
 }

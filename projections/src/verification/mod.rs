@@ -10,19 +10,13 @@
 mod recalls;
 mod report;
 mod spot_checks;
-mod streaks;
-mod track_records;
 mod trust;
-mod votes;
 
 pub use recalls::{Recall, Recalls};
 pub use report::{JobChecks, RecentChecks};
 pub(crate) use spot_checks::Candidate;
 pub use spot_checks::{SignedResult, SpotCheck, SpotChecks};
-pub(crate) use track_records::LastCheck;
-pub use track_records::{TrackRecord, TrackRecords};
 pub use trust::{Reputation, Trust, TrustLevelChange};
-pub use votes::{OutcomeKind, ReportedOutcome, ReportedOutcomes};
 
 use crate::adapter::{ProgramId, Reliance};
 use crate::agents::Agent;

@@ -111,7 +111,15 @@ fn reliable_agent_is_preferred() {
         let agent = fixture.agents[0];
         let shards = Runs::one(0);
         let cancel = fixture.hub.api_fact(JobCancelRequested { job, reason: None });
-        let failed = ShardReportedFailed { job, agent, epoch: 1, attempt: 1, shards, code: FailureCode::Crashed };
+        let failed = ShardReportedFailed {
+            job,
+            agent,
+            epoch: 1,
+            attempt: 1,
+            shards,
+            code: FailureCode::Crashed,
+            never_started: false,
+        };
         fixture.hub.batch(vec![failed.into(), cancel]).unwrap();
     });
 }

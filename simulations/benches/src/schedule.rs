@@ -334,7 +334,16 @@ impl Fleet {
             if self.delivery_count.is_multiple_of(FAILS_ONE_IN) {
                 self.tally.failed += shards.count();
                 facts.push(
-                    ShardReportedFailed { job, agent, epoch: 1, attempt, shards, code: FailureCode::Killed }.into(),
+                    ShardReportedFailed {
+                        job,
+                        agent,
+                        epoch: 1,
+                        attempt,
+                        shards,
+                        code: FailureCode::Killed,
+                        never_started: false,
+                    }
+                    .into(),
                 );
                 continue;
             }

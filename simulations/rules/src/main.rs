@@ -23,7 +23,7 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools|broken-machines] 
 Both take only --seeds and --threads.
 
 `broken-machines` simulates jobs whose program cannot run on some machines. It also takes --only,
-such as 100/critical, and prints the events of a case that is named in full.";
+such as 100/critical or scenarios, and prints the events of a case that is named in full.";
 
 /// Attack rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];

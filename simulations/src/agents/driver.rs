@@ -16,6 +16,7 @@ use forge_event::{AgentId, Capabilities, CommandConsent, Features, signing};
 use forge_network::{Connection, Identity, StreamReceiver, StreamSender};
 use forge_projections::genesis::PROJECT;
 use forge_protocol::{AgentSession, AgentToHub, Greeting};
+use futures::FutureExt;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -68,7 +69,6 @@ pub(crate) async fn run(mut agent: SimAgent) {
 }
 
 async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
-    let id = agent.id;
     let cpus = agent.cpus;
     let identity = agent.identity.clone();
     let network = agent.network.clone();
@@ -77,7 +77,7 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let cluster = agent.oracle.read(|world| world.genesis);
     let host = SimHost::new(agent, capabilities(cpus).resources(cpus));
     let on_salvage = host.on_salvage.clone();
-    let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cluster, cpus, offer);
+    let mut state = AgentState::new(host.new_session(), host, identity, cluster, cpus, offer);
     let node_count = state.host.agent.cluster.node_count();
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
@@ -92,13 +92,16 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
             }
             let leaves_at = behaviour.disconnects_after(*released.borrow(), rng).map(|after| Instant::now() + after);
             let disconnects_at_salvage = state.host.agent.disconnects_at_salvage;
+            // Like a real agent, close the connection before the session is dropped. Dropping it finishes its streams,
+            // which would tell the hub that their attempts have failed.
+            let close = |()| connection.close(0, "");
             tokio::select! { biased;
                 end = session::run(&connection, &mut state, &mut order) => if let End::Chain(fault) = end {
                     let detail = fault.to_string();
                     return state.host.agent.oracle.observe(&Observation::ChainFault { agent: number, detail });
                 },
-                () = sleep_until(leaves_at) => left = true,
-                () = on_salvage.notified(), if disconnects_at_salvage => {
+                () = sleep_until(leaves_at).map(close) => left = true,
+                () = on_salvage.notified().map(close), if disconnects_at_salvage => {
                     state.host.agent.disconnects_at_salvage = false;
                     state.host.agent.trace.count_fault("salvage interrupted");
                 }
@@ -113,7 +116,8 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
             pause = behaviour.stays_disconnected(rng);
             if behaviour.crashes(rng) {
                 trace.count_fault("agent crashed");
-                state.machine = AgentSession::new(id, 0, signing::START).after_crash(state.host.crash());
+                let crashed = state.host.crash();
+                state.machine = state.host.new_session().after_crash(crashed);
             }
         }
         state.while_offline(tokio::time::sleep(pause)).await;
@@ -178,7 +182,7 @@ fn capabilities(cpus: u32) -> Capabilities {
         commands: CommandConsent {
             projects: vec![PROJECT.to_string()],
             secrets: if cpus == crate::plan::AGENT_CPUS_MAX { for_project("TOKEN") } else { Vec::new() },
-            volumes: if cpus > 1 { for_project("grids") } else { Vec::new() },
+            volumes: if cpus > 1 { [for_project("/users"), for_project("grids")].concat() } else { Vec::new() },
             ..CommandConsent::default()
         },
         ..Capabilities::default()

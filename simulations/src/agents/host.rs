@@ -8,11 +8,11 @@ use crate::rest::Caller;
 use crate::trace::Kind;
 use crate::work;
 use forge_agent::session::{Host, ShardEvent};
-use forge_event::{AttemptStatus, DurationMs, FailureCode, LeaseId, Phase, Resources};
-use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue, TaskSample};
+use forge_event::{AttemptStatus, DurationMs, FailureCode, LeaseId, Phase, ProcessId, Resources, signing};
+use forge_protocol::{AgentSession, Assign, AttemptOutcome, HubAddress, RunQueue, TaskSample};
 use forge_tasks::command::{Outcome, TaskResult};
 use futures::future::BoxFuture;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -29,6 +29,9 @@ const STALLED_TASK_MS: u64 = 10_000;
 /// A task that takes this long to start is building its software.
 const BUILD_MS_MIN: u64 = 6_500;
 
+/// The share of tasks in place whose agent fails after it has started them.
+const FAILURE_AFTER_START_PERMILLE: u32 = 50;
+
 /// A shard that is being computed.
 struct Shard {
     assign: Assign,
@@ -37,6 +40,8 @@ struct Shard {
     /// When the computation will end. `None` while the shard is stalled or `transferring`.
     done_at: Option<Instant>,
     checkpoint_at: Option<Instant>,
+    /// Whether this is a task in place whose start has not been recorded yet.
+    awaits_start_in_place: bool,
     /// The blob transfers of a shard whose simulated run time has passed. Yields its result, or the code of its
     /// failure.
     transferring: Option<BoxFuture<'static, Result<Vec<u8>, FailureCode>>>,
@@ -59,10 +64,17 @@ pub(super) struct SimHost {
     handed_back: Vec<LeaseId>,
     /// The suspended commands that have yet to announce their checkpoints.
     saving: Vec<LeaseId>,
+    /// The tasks in place that this process has started.
+    started_in_place: BTreeSet<LeaseId>,
 }
 
 fn after_ms(ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(ms)
+}
+
+/// Returns a failure that makes no promise about whether the shard has started.
+fn failed(code: FailureCode) -> AttemptOutcome {
+    AttemptOutcome::Failed { code, detail: String::new(), never_started: false }
 }
 
 impl SimHost {
@@ -78,7 +90,13 @@ impl SimHost {
             on_salvage: Arc::default(),
             handed_back: Vec::new(),
             saving: Vec::new(),
+            started_in_place: BTreeSet::new(),
         }
+    }
+
+    /// Returns the state with which the agent's current process starts.
+    pub fn new_session(&self) -> AgentSession {
+        AgentSession::new(self.agent.id, 0, signing::START).in_process(ProcessId(self.start_number))
     }
 
     /// Loses all shards, and returns those that were running.
@@ -89,6 +107,7 @@ impl SimHost {
         self.handed_back.clear();
         self.start_number += 1;
         running.iter().for_each(|lease| self.stop(*lease));
+        self.started_in_place.clear();
         running
     }
 
@@ -124,17 +143,33 @@ impl SimHost {
             let lease = assign.lease;
             let is_set_aside = fetch_ms >= BUILD_MS_MIN
                 && assign.task.as_ref().is_some_and(|terms| forge_event::is_set_aside_by_build(lease, terms.attempt));
-            let shard = Shard { assign, started: after_ms(fetch_ms), done_at, checkpoint_at, transferring: None };
+            let awaits_start_in_place = program::runs_in_place(&assign, &self.agent);
+            let started = after_ms(fetch_ms);
+            let shard = Shard { assign, started, done_at, checkpoint_at, awaits_start_in_place, transferring: None };
             self.running.insert(lease, shard);
             if is_set_aside {
                 self.stop(lease);
                 self.building.insert(lease, after_ms(fetch_ms));
             }
         }
+        self.record_starts();
+    }
+
+    /// Records the tasks in place whose programs have started by now.
+    fn record_starts(&mut self) {
+        for (&lease, shard) in &mut self.running {
+            if shard.awaits_start_in_place && shard.started <= Instant::now() {
+                shard.awaits_start_in_place = false;
+                self.started_in_place.insert(lease);
+                self.agent.trace.count_workload("task started in place");
+                self.agent.oracle.observe(&Observation::StartedInPlace { agent: self.agent.id, lease });
+            }
+        }
     }
 
     /// Frees the resources of a shard if it is running.
     fn stop(&mut self, lease: LeaseId) {
+        self.record_starts();
         if self.running.remove(&lease).is_some() {
             self.queue.finish(lease);
             self.observe(&Observation::Stopped { agent: self.agent.id, lease });
@@ -142,6 +177,7 @@ impl SimHost {
     }
 
     fn take_due(&mut self) -> Option<ShardEvent> {
+        self.record_starts();
         if let Some(lease) = self.saving.pop() {
             return Some(ShardEvent::Saving(lease));
         }
@@ -156,8 +192,7 @@ impl SimHost {
         let now = Instant::now();
         self.handed_back.extend(self.building.extract_if(.., |_, end| *end <= now).map(|(lease, _)| lease));
         if let Some(lease) = self.handed_back.pop() {
-            let outcome = AttemptOutcome::Failed { code: FailureCode::NotStartedInTime, detail: String::new() };
-            return Some(ShardEvent::Ended(lease, outcome));
+            return Some(ShardEvent::Ended(lease, AttemptOutcome::unstarted(FailureCode::NotStartedInTime, "")));
         }
         for (lease, shard) in &mut self.running {
             if shard.checkpoint_at.take_if(|at| *at <= now).is_some()
@@ -169,6 +204,11 @@ impl SimHost {
         for (lease, shard) in &mut self.running {
             if shard.done_at.take_if(|at| *at <= now).is_none() {
                 continue;
+            }
+            if self.started_in_place.contains(lease) && self.agent.rng.chance(FAILURE_AFTER_START_PERMILLE) {
+                // A shortage usually strikes before a task starts, so its code must not be taken for a promise.
+                let lease = *lease;
+                return Some(self.finish(lease, Err(FailureCode::AgentDiskFull), Vec::new()));
             }
             if let Some(result) = program::result(&shard.assign, &self.agent) {
                 let lease = *lease;
@@ -199,7 +239,7 @@ impl SimHost {
             Ok(honest) => {
                 AttemptOutcome::with_attachment(self.agent.behaviour.result(honest, &mut self.agent.rng), attachment)
             }
-            Err(code) => AttemptOutcome::Failed { code, detail: String::new() },
+            Err(code) => failed(code),
         };
         ShardEvent::Ended(lease, outcome)
     }
@@ -214,16 +254,19 @@ impl SimHost {
 
 impl Host for SimHost {
     fn start(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        if self.started_in_place.contains(&assign.lease) {
+            return Some(failed(FailureCode::Lost));
+        }
         // Imitate a memory estimate that is too low: in jobs with even IDs, a shard runs out of memory if it has
         // reserved some, but less than a quarter of the agent's.
         let job = assign.lease.job.0;
         let too_little = 1..crate::plan::AGENT_MEMORY_BYTES / 4;
         if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {
-            return Some(AttemptOutcome::Failed { code: FailureCode::OutOfMemory, detail: String::new() });
+            return Some(failed(FailureCode::OutOfMemory));
         }
         let is_released = *self.agent.released.borrow();
         if !self.running.is_empty() && self.agent.behaviour.is_short(is_released, &mut self.agent.rng) {
-            return Some(AttemptOutcome::Failed { code: FailureCode::AgentOutOfFiles, detail: String::new() });
+            return Some(AttemptOutcome::unstarted(FailureCode::AgentOutOfFiles, ""));
         }
         let agent = self.agent.number;
         let start_number = self.start_number;
@@ -231,7 +274,7 @@ impl Host for SimHost {
         self.observe(&Observation::Computed { agent, start_number, lease });
         self.agent.trace.note(Kind::Computed, agent, lease.job.0, &lease.shard.to_le_bytes());
         if let Err(error) = self.queue.push(assign) {
-            return Some(AttemptOutcome::Failed { code: FailureCode::AgentTooSmall, detail: error.to_string() });
+            return Some(AttemptOutcome::unstarted(FailureCode::AgentTooSmall, error.to_string()));
         }
         self.start_waiting();
         None
@@ -285,7 +328,8 @@ impl Host for SimHost {
                 return event;
             }
             let due = self.running.values().flat_map(|shard| [shard.done_at, shard.checkpoint_at]).flatten();
-            let next = due.chain(self.building.values().copied()).min();
+            let starts = self.running.values().filter(|shard| shard.awaits_start_in_place).map(|shard| shard.started);
+            let next = due.chain(starts).chain(self.building.values().copied()).min();
             let transferred = poll_fn(|context| {
                 let mut done = self.running.iter_mut().filter_map(|(lease, shard)| {
                     let Poll::Ready(result) = shard.transferring.as_mut()?.as_mut().poll(context) else { return None };

@@ -50,10 +50,14 @@ pub(super) fn attach(task: ShardIndex, result: TaskResult) -> (TaskResult, Vec<u
     }
 }
 
+pub(super) fn runs_in_place(assign: &Assign, agent: &SimAgent) -> bool {
+    agent.oracle.read(|world| world.jobs.get(assign.lease.job).is_some_and(|job| job.in_place().is_some()))
+}
+
 /// Returns what a command delivers when the hub stops it, or `None` for a shard that saves no checkpoints.
 pub(super) fn last_checkpoint(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
     let job = agent.oracle.read(|world| world.jobs.get(assign.lease.job).map(|job| job.submitted.clone()))?;
-    if assign.kind != command::KIND || job.asks_for_verification() {
+    if assign.kind != command::KIND || job.asks_for_verification() || runs_in_place(assign, agent) {
         return None;
     }
     let payload = command::Payload::decode(&assign.payload)?;
@@ -146,7 +150,9 @@ pub(super) fn result(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
         let outcome = match command::Payload::decode(&assign.payload)? {
             _ if duration_ms > terms.time_left.0 => Outcome::Timeout,
             // The checkpoint's contents do not matter, so any blob of the job can serve as one.
-            payload if rng.chance(200) => Outcome::Checkpointed(payload.program.digest),
+            payload if rng.chance(200) && !runs_in_place(assign, agent) => {
+                Outcome::Checkpointed(payload.program.digest)
+            }
             _ => outcome(rng, 7),
         };
         let duration_ms = duration_ms.min(terms.time_left.0);

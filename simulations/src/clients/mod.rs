@@ -5,6 +5,7 @@
 //! handler would refuse.
 
 mod deletion;
+mod in_place;
 mod queue;
 mod quota;
 mod submissions;

@@ -10,8 +10,9 @@ use forge_api::{Code, fingerprint};
 use forge_event::{EventIndex, JobId, KeyId};
 use serde_json::Value;
 
-/// The fields that can be invalid because of a race, such as with the deletion of an input.
-const RACY_FIELDS: [&str; 4] = ["#/after", "#/spec/A", "#/spec/argument_jobs", "#/verify"];
+/// The fields that can be invalid because of a race, such as with the deletion of an input. Jobs with equal
+/// variables share the blob of `env_values`, which goes when the last of them is deleted.
+const RACY_FIELDS: [&str; 5] = ["#/after", "#/spec/A", "#/spec/argument_jobs", "#/spec/env_values", "#/verify"];
 
 impl Client {
     /// Sends a submission or a retry, with `name` as its idempotency key.

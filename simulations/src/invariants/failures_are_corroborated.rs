@@ -1,5 +1,5 @@
 //! No task fails on the word of one machine while another could run it, until the job has rerun one
-//! of that machine's failures.
+//! of that machine's failures. Tasks in place are exempt, because they are never rerun.
 //!
 //! Who has failed is computed from the results in the log, not from the scheduler's records.
 
@@ -36,7 +36,7 @@ impl Invariant for FailuresAreCorroborated {
             }
         }
         for &TaskRow { job: id, task, agent, .. } in failed_rows(world) {
-            let Some(tasks) = self.outcomes.jobs.get(&id) else { continue };
+            let Some(tasks) = self.outcomes.jobs.get(&id).filter(|tasks| !tasks.run_in_place) else { continue };
             let job = &before.jobs[id];
             let history = before.scheduler.history(id, task);
             if job.shard_count == 1 || history.failed_attempts.is_suspect() || tasks.tested_agents.contains(&agent) {

@@ -3,8 +3,8 @@
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{
-    AgentId, AttemptNumber, Class, Epoch, Event, JobId, LeaseId, NodeId, NodeLost, NodeRemoved, RequeueReason,
-    ResultRejection, Role, Runs, ShardAssigned, ShardIndex,
+    AgentId, AgentJoined, AttemptNumber, Class, Epoch, Event, JobId, LeaseId, NodeId, NodeLost, NodeRemoved, ProcessId,
+    RequeueReason, ResultRejection, Role, Runs, ShardAssigned, ShardIndex,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,10 @@ pub struct LeasesExclusiveAndFenced {
     spot_checks: BTreeMap<LeaseId, AgentId>,
     /// The attempts that agents have said they still have, and may get back.
     held: BTreeSet<(AgentId, LeaseId)>,
+    /// The process of each agent's latest session, if it has identified itself.
+    processes: BTreeMap<AgentId, Option<ProcessId>>,
+    /// The jobs whose tasks run in place.
+    in_place: BTreeSet<JobId>,
 }
 
 impl Invariant for LeasesExclusiveAndFenced {
@@ -33,6 +37,11 @@ impl Invariant for LeasesExclusiveAndFenced {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         let mut first = Ok(());
         for (index, event) in batch.batch.events() {
+            if let Event::JobSubmitted(e) = event
+                && serde_json::from_slice::<serde_json::Value>(&e.spec).is_ok_and(|spec| spec["in_place"].is_object())
+            {
+                self.in_place.insert(JobId::from_event(index));
+            }
             let held = self.event(event).map_err(|reason| format!("event {index}: {reason}"));
             first = first.and(held);
         }
@@ -50,6 +59,10 @@ impl LeasesExclusiveAndFenced {
                 for lease in &e.crashed {
                     self.spot_checks.retain(|check, holder| (check, *holder) != (lease, e.agent));
                     self.live.entry((lease.job, lease.shard)).or_default().retain(|l| *l != (lease.attempt, e.agent));
+                }
+                let previous_process = self.processes.insert(e.agent, e.process).flatten();
+                if e.process.is_none() || e.process != previous_process {
+                    self.end_forgotten_in_place(e);
                 }
                 ensure(e.epoch == before + 1, || format!("{} joined in epoch {} after {before}", e.agent, e.epoch))
             }
@@ -96,6 +109,13 @@ impl LeasesExclusiveAndFenced {
                 ensure(live.is_none(), || format!("a leased shard of {} was requeued", e.job))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Ends the leases of tasks in place that a new process of an agent does not list as its own.
+    fn end_forgotten_in_place(&mut self, e: &AgentJoined) {
+        for (&(job, shard), live) in self.live.iter_mut().filter(|((job, _), _)| self.in_place.contains(job)) {
+            live.retain(|&(attempt, agent)| agent != e.agent || e.held.contains(&LeaseId { job, shard, attempt }));
         }
     }
 

@@ -28,6 +28,7 @@ mod groups_have_one_owner;
 mod hub_trouble_costs_nothing;
 mod idempotent_submissions;
 mod imports_agree;
+mod in_place_starts_once;
 mod job_limits_are_exact;
 mod jobs_keep_their_prices;
 mod jobs_stay_until_deleted;
@@ -73,6 +74,7 @@ mod summaries_count_each_row;
 mod task_checks_stay_in_project;
 mod time_limits_only_rise;
 mod unfinished_jobs_keep_their_blobs;
+mod unstarted_tasks_are_not_lost;
 mod users_keep_to_their_own;
 mod verified_rows_are_right;
 mod votes_are_kept;
@@ -128,6 +130,8 @@ pub enum Observation<'a> {
     Computed { agent: u64, start_number: u64, lease: LeaseId },
     /// A shard began to occupy an agent.
     Started { agent: AgentId, lease: LeaseId, gpus: forge_event::GpuSet },
+    /// The program of a task that runs in place has started, after the task had fetched its inputs.
+    StartedInPlace { agent: AgentId, lease: LeaseId },
     /// An agent was told that a task may run for longer.
     TimeRaised { lease: LeaseId, time_left: forge_event::DurationMs },
     /// A shard finished, was cancelled, or was lost in a crash.
@@ -238,6 +242,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
+        Box::new(in_place_starts_once::InPlaceStartsOnce::default()),
+        Box::new(unstarted_tasks_are_not_lost::UnstartedTasksAreNotLost::default()),
         Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),
         Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
         Box::new(shortages_hold_work_back::ShortagesHoldWorkBack),

@@ -49,7 +49,7 @@ pub fn capabilities() -> Capabilities {
 
 /// Returns the start of a session in which the agent brings no earlier work along.
 pub fn joined(agent: AgentId, epoch: Epoch, cpus: u32, capabilities: Capabilities) -> AgentJoined {
-    AgentJoined { agent, node: NODE, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new() }
+    AgentJoined { agent, node: NODE, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new(), process: None }
 }
 
 /// Returns an agent's valid results for one job and attempt number. `results` must be sorted by shard.

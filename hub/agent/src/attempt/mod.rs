@@ -26,7 +26,7 @@ use build::BuildWait;
 use forge_event::{AttemptStatus, Digest, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::{Bare, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
-use forge_tasks::command::{CallSums, Outcome, TreeEntry};
+use forge_tasks::command::{CallSums, Outcome, TaskOptions, TreeEntry};
 use gauge::Gauge;
 use std::fs::File;
 use std::io;
@@ -86,8 +86,17 @@ struct RunState {
     unsaved_time: Duration,
     /// Whether the program may yet save a checkpoint, or has saved one.
     may_checkpoint: bool,
-    /// Whether a program that runs in place may have started.
-    is_unrepeatable: bool,
+    /// Where the client's program runs, once it may have started.
+    launched: Option<Location>,
+}
+
+/// Where a client's program runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Location {
+    /// In a scratch folder, so it can be repeated.
+    Scratch,
+    /// In its user's own folder, so it must start at most once.
+    InPlace,
 }
 
 /// What an executor needs to know if it keeps processes between shards.
@@ -320,13 +329,26 @@ impl Attempt {
         state.gauge.sample(self.lease, state.started?.elapsed())
     }
 
-    pub(crate) fn set_unrepeatable(&self, is_unrepeatable: bool) {
-        self.state().is_unrepeatable = is_unrepeatable;
+    /// Records that the client's program, which has these options, is about to start. From now on, the agent does not
+    /// promise the hub that it has not.
+    pub(crate) fn record_launch(&self, options: &TaskOptions) {
+        self.state().launched = Some(if options.in_place.is_some() { Location::InPlace } else { Location::Scratch });
     }
 
-    /// Returns whether the task must not run again, so that no failure may be blamed on this machine.
+    /// Records that the operating system has refused to execute the program, so that it has not started after all.
+    pub(crate) fn revert_launch(&self) {
+        self.state().launched = None;
+    }
+
+    /// Returns whether the client's program may have started.
+    pub(crate) fn has_launched(&self) -> bool {
+        self.state().launched.is_some()
+    }
+
+    /// Returns whether the task runs in place and may have started. It then must not run again, so no failure may be
+    /// blamed on this machine.
     pub(crate) fn is_unrepeatable(&self) -> bool {
-        self.state().is_unrepeatable
+        self.state().launched == Some(Location::InPlace)
     }
 
     pub(crate) fn set_may_checkpoint(&self, may_checkpoint: bool) {

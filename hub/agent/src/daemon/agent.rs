@@ -15,7 +15,7 @@ use crate::machine::mounts::Location;
 use crate::session::{self, AgentState, End, Host, Order};
 use crate::work::Work;
 use crate::work::activity::{OutageLog, ShardCounts, with_causes};
-use forge_event::{AgentId, Capabilities};
+use forge_event::{AgentId, Capabilities, ProcessId};
 use forge_network::{Connection, Identity};
 use forge_protocol::limits::attempt_streams_max;
 use forge_protocol::{ALPN_AGENT, AgentSession, ChainFault, CloseCode, HubAddress};
@@ -167,8 +167,10 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     if !crashed.is_empty() {
         tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
     }
-    let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
-    let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
+    let machine = AgentSession::new(agent, stored.position, stored.chain)
+        .in_process(ProcessId(rand::random()))
+        .after_crash(crashed)
+        .after_session(stored.incarnation, epoch_file::load(&config.data));
 
     let capabilities = capabilities::offer(&config, []);
     let saved = watch::Sender::new(stored.clone());

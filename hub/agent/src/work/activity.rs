@@ -65,10 +65,10 @@ impl FailureLog {
     /// Logs a shard's outcome. Only the first few failures of each minute are warnings.
     pub fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
         match outcome {
-            AttemptOutcome::Failed { code, detail } if self.0.allows(FAILURES_LOGGED_MAX, Instant::now()) => {
+            AttemptOutcome::Failed { code, detail, .. } if self.0.allows(FAILURES_LOGGED_MAX, Instant::now()) => {
                 tracing::warn!(%lease, %code, detail, "shard failed");
             }
-            AttemptOutcome::Failed { code, detail } => tracing::debug!(%lease, %code, detail, "shard failed"),
+            AttemptOutcome::Failed { code, detail, .. } => tracing::debug!(%lease, %code, detail, "shard failed"),
             AttemptOutcome::Result { .. } => {}
         }
     }

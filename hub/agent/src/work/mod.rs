@@ -65,8 +65,9 @@ pub(crate) struct Work {
     send_at: Option<Instant>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
-    /// The latest tasks that have run in place without a result. If that report is lost, the hub sends the lease again.
-    unrepeatable: VecDeque<LeaseId>,
+    /// The latest tasks that have run in place, newest first, each with the cluster's incarnation at that time. The hub
+    /// sends a lease again if its outcome was lost with a stream.
+    unrepeatable: VecDeque<(EventIndex, LeaseId)>,
     pub running_file: RunningFile,
     /// Cloned for each compute task.
     report_sender: mpsc::Sender<Report>,
@@ -144,19 +145,19 @@ impl Work {
             self.successors.insert(assign.lease, assign);
             return None;
         }
-        if self.unrepeatable.contains(&assign.lease) {
+        if self.unrepeatable.contains(&(self.incarnation, assign.lease)) {
             return Some(outcome(Err(Stop::failed(FailureCode::Lost, "the agent has run it, but has no result"))));
         }
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let executor = if is_accepted { self.registry.find(&assign.kind, assign.adapter_version) } else { None };
         let Some(executor) = executor else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
-            return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
+            return Some(unstarted(Stop::failed(FailureCode::UnknownKind, detail)));
         };
         // The hub matches features, but this agent may have been downgraded since it was given the lease.
         if let Some(feature) = assign.task.as_ref().and_then(|terms| Registry::unknown_feature(&terms.features)) {
             let detail = format!("the agent runs release {RELEASE}, which does not support `{feature}`");
-            return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
+            return Some(unstarted(Stop::failed(FailureCode::UnknownKind, detail)));
         }
         if executor.is_instant(&assign.payload) {
             return Some(outcome(executor.run(&assign.payload, &mut ShardHost::default()).map(Computed::from)));
@@ -172,7 +173,7 @@ impl Work {
         let hand_back_at = assign.hand_back_after.and_then(|time| now.checked_add(Duration::from_millis(time.0)));
         let is_task = assign.task.is_some() || hand_back_at.is_some();
         if let Err(error) = self.queue.push(assign) {
-            return Some(outcome(Err(Stop::failed(FailureCode::AgentTooSmall, error.to_string()))));
+            return Some(unstarted(Stop::failed(FailureCode::AgentTooSmall, error.to_string())));
         }
         if is_task {
             self.waiting_tasks.insert(lease, (now, hand_back_at));
@@ -381,6 +382,12 @@ impl Work {
         }
         self.queue.end_build(lease);
         self.release(lease);
+        // However such a task has ended, the hub may never hear of it, and send its lease again.
+        let unrepeatable = host.attempt().filter(|attempt| attempt.is_unrepeatable());
+        if let Some(attempt) = unrepeatable {
+            self.unrepeatable.truncate(PRESENTED_MAX);
+            self.unrepeatable.push_front((attempt.placement().incarnation, lease));
+        }
         if host.is_cancelled() || host.is_revoked() {
             self.count(|counts| counts.cancelled += 1);
             if let Some(result) = salvage(&host, result) {
@@ -395,20 +402,22 @@ impl Work {
             }
             return;
         }
+        let never_started = host.is_task() && host.attempt().is_some_and(|attempt| !attempt.has_launched());
+        let failed = |stop| if never_started { unstarted(stop) } else { outcome(Err(stop)) };
         let outcome = match result {
-            Err(stop) if host.attempt().is_some_and(Attempt::is_unrepeatable) => {
-                self.unrepeatable.truncate(PRESENTED_MAX);
-                self.unrepeatable.push_front(lease);
+            Err(stop) if unrepeatable.is_some() => {
                 let detail = if let Stop::Failed { detail, .. } = stop { detail } else { String::new() };
-                outcome(Err(Stop::failed(FailureCode::Lost, detail)))
+                failed(Stop::failed(FailureCode::Lost, detail))
             }
             // During shutdown, hand a failed task back to the hub instead of reporting the failure. The signal that is
             // stopping the agent may also have killed the task's sandbox or installer.
-            Err(_) if host.is_task() && self.shutdown.has_begun() => handed_back(SHUTTING_DOWN),
+            Err(_) if host.is_task() && self.shutdown.has_begun() => {
+                failed(Stop::failed(FailureCode::NotStartedInTime, SHUTTING_DOWN))
+            }
             // The task only waited for its environment to be built, so this is not logged or counted as a failure.
-            Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => outcome(result),
+            Err(stop @ Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => failed(stop),
             _ => {
-                let outcome = outcome(result);
+                let outcome = result.map_or_else(failed, |computed| outcome(Ok(computed)));
                 self.record(lease, &outcome);
                 outcome
             }
@@ -420,7 +429,7 @@ impl Work {
     fn hold_back_waiting(&mut self, code: FailureCode) {
         for lease in Vec::from_iter(self.queue.waiting().map(|assign| assign.lease)) {
             self.withdraw(lease);
-            let held_back = outcome(Err(Stop::failed(code, "an earlier shard met a shortage on this agent")));
+            let held_back = unstarted(Stop::failed(code, "an earlier shard met a shortage on this agent"));
             self.events.push_back(ShardEvent::Ended(lease, held_back));
         }
     }
@@ -548,14 +557,23 @@ fn salvage(host: &ShardHost, result: Result<Computed, Stop>) -> Option<TaskResul
 
 /// Returns the outcome with which a task is given back to the hub.
 pub(crate) fn handed_back(why: &str) -> AttemptOutcome {
-    outcome(Err(Stop::failed(FailureCode::NotStartedInTime, why)))
+    unstarted(Stop::failed(FailureCode::NotStartedInTime, why))
+}
+
+/// Returns the outcome of a shard that has not started, and that this agent will never start.
+fn unstarted(stop: Stop) -> AttemptOutcome {
+    let mut outcome = outcome(Err(stop));
+    if let AttemptOutcome::Failed { never_started, .. } = &mut outcome {
+        *never_started = true;
+    }
+    outcome
 }
 
 /// Converts an executor's result into the outcome reported to the hub.
 fn outcome(result: Result<Computed, Stop>) -> AttemptOutcome {
     let failed = |code: FailureCode, mut detail: String| {
         detail.truncate(detail.floor_char_boundary(DETAIL_BYTES_MAX));
-        AttemptOutcome::Failed { code, detail }
+        AttemptOutcome::Failed { code, detail, never_started: false }
     };
     match result {
         Ok(Computed { result, .. }) if result.len() > forge_event::limits::INLINE_BYTES_MAX => failed(

@@ -7,9 +7,10 @@ use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::{Executor, Registry};
 use crate::session::ShardEvent;
-use forge_event::{FailureCode, JobId, LeaseId, ProjectId, Resources};
+use forge_event::{EventIndex, FailureCode, JobId, LeaseId, ProjectId, Resources};
 use forge_kernels::host::Stop;
 use forge_protocol::{Assign, AttemptOutcome, TaskTerms};
+use forge_tasks::command::TaskOptions;
 use futures::FutureExt;
 use std::path::Path;
 use std::sync::{Arc, Barrier, Mutex};
@@ -102,6 +103,67 @@ async fn only_tasks_that_have_not_started_are_handed_back() {
     executor.meet(|| work.hand_back(fetching, "test"));
     assert!(work.events.is_empty(), "a repeated request was answered: {:?}", work.events);
     assert_eq!(*executor.started.lock().expect("no thread has panicked"), [running]);
+}
+
+/// An executor that starts its program in place if the payload is not empty, and then fails with a full disk.
+struct InPlace;
+
+impl Executor for InPlace {
+    fn kind(&self) -> &str {
+        "stepped"
+    }
+
+    fn version(&self) -> u16 {
+        1
+    }
+
+    fn run(&self, payload: &[u8], host: &mut dyn AgentHost) -> Result<Vec<u8>, Stop> {
+        if !payload.is_empty() {
+            let in_place = serde_json::json!({"folder": "/users/ada", "marker": "", "user": "u1", "umask": 0});
+            let in_place = Some(serde_json::from_value(in_place).expect("a folder"));
+            host.attempt().expect("a task").record_launch(&TaskOptions { in_place, ..TaskOptions::default() });
+        }
+        Err(Stop::failed(FailureCode::AgentDisk, "the disk is full"))
+    }
+}
+
+#[tokio::test]
+async fn only_a_task_that_has_not_started_is_promised_and_can_be_sent_again() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let mut work = one_cpu(InPlace, folder.path());
+    let lease = LeaseId { job: JobId(1), shard: 0, attempt: 1 };
+    let starting = Assign { payload: vec![1], ..task(lease) };
+    let failure_of = |outcome| match outcome {
+        AttemptOutcome::Failed { code, never_started, .. } => (code, never_started),
+        other => panic!("expected a failure, got {other:?}"),
+    };
+    let runs = [(task(lease), (FailureCode::AgentDisk, true)), (starting.clone(), (FailureCode::Lost, false))];
+    for (assign, expected) in runs {
+        assert_eq!(work.start(assign), None);
+        let ShardEvent::Ended(_, outcome) = work.next().await else { panic!("expected an outcome") };
+        assert_eq!(failure_of(outcome), expected);
+    }
+    assert_eq!(work.start(starting.clone()).map(failure_of), Some((FailureCode::Lost, false)));
+
+    // A recovered cluster can grant the same lease for other work.
+    work.incarnation = EventIndex(7);
+    assert_eq!(work.start(starting), None);
+}
+
+#[tokio::test]
+async fn task_in_place_that_was_cancelled_does_not_start_again() {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let mut work = one_cpu(InPlace, folder.path());
+    let lease = LeaseId { job: JobId(1), shard: 0, attempt: 1 };
+    let starting = Assign { payload: vec![1], ..task(lease) };
+    assert_eq!(work.start(starting.clone()), None);
+    let ended = work.reports.recv().await.expect("the executor reports");
+    // The stream is reset before the outcome is sent, and the next session brings the lease again.
+    work.cancel(lease);
+    assert_eq!(work.start(starting), None);
+    work.handle(ended);
+    assert_eq!(next_failure(&mut work).await, (lease, FailureCode::Lost));
+    assert!(work.running.is_empty(), "the task has started again");
 }
 
 /// An executor whose tasks succeed at once.

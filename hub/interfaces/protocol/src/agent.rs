@@ -9,20 +9,18 @@ use crate::message::{AgentToHub, Hello, LeaseState, Welcome};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
-use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode, JobId, LeaseId, signing};
+use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode, JobId, LeaseId, ProcessId, signing};
 
 /// How an attempt ended on the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttemptOutcome {
     /// `attachment` has the logs, files and values of a task that has not uploaded them, and is otherwise empty.
-    Result {
-        digest: Digest,
-        bytes: Vec<u8>,
-        attachment: Vec<u8>,
-    },
+    Result { digest: Digest, bytes: Vec<u8>, attachment: Vec<u8> },
     Failed {
         code: FailureCode,
         detail: String,
+        /// See [`AgentToHub::Failed`].
+        never_started: bool,
     },
 }
 
@@ -35,6 +33,11 @@ impl AttemptOutcome {
     /// Like [`AttemptOutcome::of`], for a result whose slices refer to `attachment`.
     pub fn with_attachment(bytes: Vec<u8>, attachment: Vec<u8>) -> AttemptOutcome {
         AttemptOutcome::Result { digest: Digest::of(&bytes), bytes, attachment }
+    }
+
+    /// Returns the outcome of a shard that has not started, and that the agent will never start.
+    pub fn unstarted(code: FailureCode, detail: impl Into<String>) -> AttemptOutcome {
+        AttemptOutcome::Failed { code, detail: detail.into(), never_started: true }
     }
 
     /// Returns the size of the attachment, or 0 if there is none.
@@ -119,6 +122,8 @@ pub struct AgentSession {
     incarnation: EventIndex,
     /// See [`Hello::epoch`].
     epoch: Option<Epoch>,
+    /// See [`Hello::process`].
+    process: Option<ProcessId>,
     position: u64,
     chain: [u8; 32],
     /// Results acknowledged out of order, waiting for earlier positions.
@@ -154,6 +159,7 @@ impl AgentSession {
             agent,
             incarnation: EventIndex(0),
             epoch: None,
+            process: None,
             position,
             chain,
             early: BTreeMap::new(),
@@ -170,6 +176,11 @@ impl AgentSession {
             unsigned: None,
             last_ack: Now(0),
         }
+    }
+
+    /// Identifies this process to the hub. See [`Hello::process`] for what the caller thereby promises.
+    pub fn in_process(self, process: ProcessId) -> Self {
+        AgentSession { process: Some(process), ..self }
     }
 
     /// Sets the shards that the previous process was running when it crashed, in ascending order.
@@ -227,6 +238,7 @@ impl AgentSession {
             crashed: self.crashed.clone(),
             incarnation: self.incarnation,
             epoch: self.epoch,
+            process: self.process,
         };
         // The hub never grants an agent more than `PRESENTED_MAX` leases.
         for (lease, held) in self.held.iter().take(PRESENTED_MAX) {
@@ -357,7 +369,9 @@ impl AgentSession {
         let Held { question, outcome } = self.held.get(&lease)?.clone();
         Some(match outcome? {
             AttemptOutcome::Result { bytes, attachment, .. } => AgentToHub::Answer { question, bytes, attachment },
-            AttemptOutcome::Failed { code, detail } => AgentToHub::Failed { code: code.name().into(), detail },
+            AttemptOutcome::Failed { code, detail, never_started } => {
+                AgentToHub::Failed { code: code.name().into(), detail, never_started }
+            }
         })
     }
 

@@ -38,6 +38,8 @@ pub enum Submission {
     ReportFailed {
         lease: LeaseId,
         code: FailureCode,
+        /// See [`crate::AgentToHub::Failed`].
+        never_started: bool,
         /// The agent's error output, or the problem that the hub detected.
         log: String,
     },
@@ -196,11 +198,11 @@ impl HubSession {
 
     /// Handles a failure report or a broken stream. `log` is the agent's error output or the problem that the hub
     /// detected. Returns `false` if the lease is no longer live.
-    pub fn handle_failed(&mut self, lease: LeaseId, code: FailureCode, log: String) -> bool {
+    pub fn handle_failed(&mut self, lease: LeaseId, code: FailureCode, never_started: bool, log: String) -> bool {
         match self.attempts.get_mut(&lease) {
             Some(phase @ Phase::Open) => {
                 *phase = Phase::Submitted;
-                self.others.push_back(Submission::ReportFailed { lease, code, log });
+                self.others.push_back(Submission::ReportFailed { lease, code, never_started, log });
                 true
             }
             Some(Phase::Submitted) | None => false,

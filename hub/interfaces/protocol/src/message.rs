@@ -3,21 +3,22 @@
 //! postcard encodes each variant by its index, so the order of variants is part of the wire format.
 
 use crate::log::{LogPart, LogRequest};
+use crate::previous::PreviousHello;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use forge_event::signing::Question;
 use forge_event::{
     AgentId, AttemptStatus, Capabilities, Digest, DurationMs, Epoch, EventIndex, Features, GpuSet, JobId, KeyId,
-    LeaseId, ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
+    LeaseId, ProcessId, ProjectId, ProviderId, Resources, ResultOutcome, RevokeReason,
 };
 use serde::{Deserialize, Serialize};
 
 /// A message from the agent to the hub.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AgentToHub {
-    /// First message on the control stream, after the [`crate::Greeting`].
-    Hello(Hello),
+    /// The `Hello` of release 0.3. See [`AgentToHub::into_current`].
+    PreviousHello(PreviousHello),
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
     /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
@@ -32,15 +33,18 @@ pub enum AgentToHub {
     Enrol { secret: Secret },
     /// Attempt stream: the shard is still running from an earlier connection, and the result will follow.
     AlreadyRunning,
-    /// Never sent. It keeps the numbers of the following messages as they are.
-    Unused,
     /// Attempt stream, last message: the shard failed.
     Failed {
         /// The name of a failure code. It is a string, so that a hub can accept a name that it does not know.
         code: String,
         /// Error output for the job's owner, at most [`crate::limits::DETAIL_BYTES_MAX`] bytes.
         detail: String,
+        /// A promise that the client's program has not started, and never will under this lease. The hub gives a task
+        /// that runs in place another attempt only with this promise, so an agent that is not sure sends `false`.
+        never_started: bool,
     },
+    /// The `Failed` of release 0.3. See [`AgentToHub::into_current`].
+    PreviousFailed { code: String, detail: String },
     /// Control stream: a partial result of a running attempt. Optional and not acknowledged.
     Checkpoint(Checkpoint),
     /// Enrolment: replaces the agent's key with the connection's key.
@@ -72,6 +76,8 @@ pub enum AgentToHub {
         #[serde(serialize_with = "forge_event::byte_string::serialize")]
         attachment: Vec<u8>,
     },
+    /// First message on the control stream, after the [`crate::Greeting`].
+    Hello(Hello),
 }
 
 /// A message from the hub to the agent.
@@ -158,6 +164,9 @@ pub struct Hello {
     /// The highest epoch that the agent can have been given. If the hub's is higher, the agent is a copy or was rolled
     /// back. `None` skips this check.
     pub epoch: Option<Epoch>,
+    /// Identifies the agent's process, which promises never to start a task in place twice, even if the hub sends its
+    /// lease again. `None` makes no such promise.
+    pub process: Option<ProcessId>,
 }
 
 /// The hub's confirmation that the session has started.

@@ -153,7 +153,7 @@ fn incidents(world: &World, now: Timestamp) -> Vec<(AgentId, Cause)> {
         }
     }
     for (project, agent, outvoted) in world.scheduler.fleet().all_outvotes() {
-        if world.agents.get(agent).is_some() && !trust.is_removed(agent) {
+        if !outvoted.is_inherited && world.agents.get(agent).is_some() && !trust.is_removed(agent) {
             incidents.push((agent, Cause::Outvoted(Reverse(outvoted.job), project)));
         }
     }

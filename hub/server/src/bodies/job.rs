@@ -61,7 +61,7 @@ pub fn job(
         result: result(id, job, world),
         error: job.error.as_ref().map(|failure| JobError {
             code: failure.code().name().into(),
-            detail: message::of_job(id, failure),
+            detail: message::of_job(id, failure) + &Explainer(world).note_on_restrictions(job),
             suggestions: remedies(id, job, adapters),
         }),
         recall: Explainer(world)

@@ -27,7 +27,7 @@ pub(super) fn of_tasks(id: JobId, job: &Job, world: &World) -> Option<TaskVerifi
     })
 }
 
-/// Returns the machines that were outvoted, other than by another class of CPU.
+/// Returns the machines that were outvoted, other than by machines of another class.
 fn outvoted(state: &jobs::TaskVerification) -> Vec<NamedAgent> {
     let mut machines = Vec::new();
     for agent in &state.outvoted {
@@ -73,7 +73,8 @@ fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
         phrases.push("stdout not compared".into());
     }
     if state.has_mixed_classes {
-        phrases.push("compared across CPU classes".into());
+        let classes = if job.uses_gpu() { "CPU classes or GPU models" } else { "CPU classes" };
+        phrases.push(format!("compared across {classes}"));
     }
     for result in state.disputes.iter().flat_map(|dispute| &dispute.results).filter(|result| result.is_blameless) {
         let machine = NamedAgent { agent: result.agent.to_string(), host: result.host.clone() };

@@ -66,9 +66,10 @@ pub(super) async fn join<C: Connection>(
         close_incompatible(connection, &mismatch);
         return Err(CloseCode::Incompatible);
     }
-    let Ok(Ok(AgentToHub::Hello(hello))) = timeout_at(deadline, control.next::<AgentToHub>()).await else {
+    let Ok(Ok(first)) = timeout_at(deadline, control.next::<AgentToHub>()).await else {
         return Err(CloseCode::Protocol);
     };
+    let AgentToHub::Hello(hello) = first.into_current() else { return Err(CloseCode::Protocol) };
     let is_valid = hello.agent == agent && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
     if !is_valid {
         return Err(CloseCode::Protocol);
@@ -120,7 +121,9 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
         hub.read(|world| held.retain(|lease| world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())));
         held.truncate(LISTED_ATTEMPTS_MAX);
     }
-    let committed = hub.command(Command::Join { agent, node: hub.node(), cpus, capabilities, crashed, held }).await;
+    let process = hello.process;
+    let committed =
+        hub.command(Command::Join { agent, node: hub.node(), cpus, capabilities, crashed, held, process }).await;
     match committed {
         Ok(committed) => Ok(committed.index),
         // The agent has been removed, but this node has not applied that yet.

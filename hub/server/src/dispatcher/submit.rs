@@ -30,8 +30,8 @@ pub async fn submit(
                 Err(error) => reply_to_error(error),
             }
         }
-        Submission::ReportFailed { lease, code, log } => {
-            commit(hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
+        Submission::ReportFailed { lease, code, never_started, log } => {
+            commit(hub, Command::ReportFailed { agent, epoch, lease, code, never_started, log }).await
         }
         Submission::Salvaged { lease, result } => Box::pin(salvage(hub, agent, lease, result)).await,
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {

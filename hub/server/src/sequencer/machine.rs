@@ -500,12 +500,12 @@ fn fact_of(head: &World, command: Command) -> Result<Fact, Rejection> {
             let node = head.cluster.next_node();
             Ok(NodeAdmitted { node, invite, addresses, public_key }.into())
         }
-        Command::Join { agent, node, cpus, capabilities, crashed, held } => {
+        Command::Join { agent, node, cpus, capabilities, crashed, held, process } => {
             let epoch = head.agents.get(agent).ok_or(Rejection::AgentUnknown)?.epoch + 1;
-            Ok(AgentJoined { agent, node, epoch, cpus, capabilities, crashed, held }.into())
+            Ok(AgentJoined { agent, node, epoch, cpus, capabilities, crashed, held, process }.into())
         }
-        Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, .. } => {
-            Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code }.into())
+        Command::ReportFailed { agent, epoch, lease: LeaseId { job, shard, attempt }, code, never_started, .. } => {
+            Ok(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code, never_started }.into())
         }
         Command::Deliver { agent, .. } => Err(Rejection::Internal {
             detail: format!("deliveries from {agent} must be batched, not converted to a fact"),

@@ -139,7 +139,15 @@ async fn join_agent(hub: &Hub) -> (AgentId, Epoch) {
         disk_bytes: 100 << 30,
         ..Capabilities::default()
     };
-    let join = Command::Join { agent, node: NodeId(1), cpus: 4, capabilities, crashed: Vec::new(), held: Vec::new() };
+    let join = Command::Join {
+        agent,
+        node: NodeId(1),
+        cpus: 4,
+        capabilities,
+        crashed: Vec::new(),
+        held: Vec::new(),
+        process: None,
+    };
     hub.command(join).await.expect("join");
     (agent, 1)
 }

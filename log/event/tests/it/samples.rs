@@ -172,6 +172,7 @@ pub fn events() -> Vec<Event> {
         AgentEnrolled { provider: ProviderId(12), anchor: false, public_key: [2; 32], enrolment: EventIndex(30) }
             .into(),
         AgentJoined {
+            process: Some(forge_event::ProcessId(0x1234_5678)),
             crashed: vec![LeaseId { job, shard: 17, attempt: 1 }],
             agent,
             node,
@@ -244,7 +245,16 @@ pub fn events() -> Vec<Event> {
         .into(),
         received().into(),
         ResultsSigned { agent, upto: 307, head: [9; 32], signature: [[1; 32], [2; 32]] }.into(),
-        ShardReportedFailed { job, agent, epoch: 4, attempt: 2, shards: runs(), code: FailureCode::OutOfMemory }.into(),
+        ShardReportedFailed {
+            job,
+            agent,
+            epoch: 4,
+            attempt: 2,
+            shards: runs(),
+            code: FailureCode::OutOfMemory,
+            never_started: true,
+        }
+        .into(),
         JobReduced { job, try_number: 1, digest: digest(7), bytes: 2, document: Some(b"{}".to_vec()), summary: None }
             .into(),
         CreditIssued { project: ProjectId(3), amount: Credits(1_000_000_000), reference: "invoice 7".into() }.into(),

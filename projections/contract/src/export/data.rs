@@ -159,6 +159,7 @@ event_data! { |e, cx|
         agent: String, node: String, epoch: Epoch, cpus: u32, capabilities: Capabilities,
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
+        process: Option<String> = e.process.map(|process| alloc::format!("{:016x}", process.0)),
     }
     AgentsObserved "agents.observed" {
         node: String,
@@ -241,6 +242,7 @@ event_data! { |e, cx|
     ShardReportedFailed "shard.reported_failed" {
         job: String,
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String = e.code.name().into(),
+        never_started: bool,
     }
     AttemptLogged "attempt.logged" {
         job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, text: String,

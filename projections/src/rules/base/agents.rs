@@ -23,7 +23,8 @@ use forge_event::{
 const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);
 /// How long an agent that enrolled with a reusable token may stay offline.
 const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
-/// How long an agent may stay offline if no shorter limit applies, or if it is drained, quarantined or removed.
+/// How long an agent may stay offline if no shorter limit applies, or if it is drained, restricted, quarantined or
+/// removed.
 const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
 /// Maximum number of agents, and separately of tokens, that one batch removes from the state.
 const FORGOTTEN_MAX: usize = 1024;
@@ -97,7 +98,9 @@ pub fn restart_absence(world: &mut World, id: AgentId) {
         return;
     }
     // An agent that is drained or suspect (quarantined or removed) is kept for the longest time, whatever its type.
-    let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
+    // So is one with a restriction that the next agent on its machine has yet to inherit.
+    let awaits_heir = world.scheduler.fleet().outvotes(id).any(|(_, outvoted)| !outvoted.is_inherited);
+    let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect() && !awaits_heir;
     let absence_max = if is_routine && agent.capabilities.is_ephemeral {
         // Being forgotten releases the holdback, so a dishonest agent could otherwise escape a refund by leaving.
         // Earnings from unlimited projects, which may overdraw their balance, do not extend the wait.

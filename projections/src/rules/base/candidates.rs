@@ -18,12 +18,12 @@ pub enum Objection {
     Building,
     /// Another agent's outcome would say more about a task that has gone wrong.
     Failures,
-    /// The submitter's tasks in place keep failing on this agent.
-    FailingInPlace(AgentId),
+    /// Tasks keep failing on this agent. `is_compared` says that they do better on another.
+    Failing { agent: AgentId, until: Timestamp, is_compared: bool },
     /// The task needs a verifier, and this agent's would not count.
     NotIndependent,
-    /// A verified task's result could not be compared within the agent's class of CPU.
-    OtherCpuClass,
+    /// A verified task's result could not be compared within the agent's class of CPU or model of GPU.
+    OtherClass,
     /// Too many of the agent's reports in the job await a verdict.
     Unsettled,
     /// The agent lacks the software builds that the job is pinned to, or may be pinned to.

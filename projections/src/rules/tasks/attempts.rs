@@ -5,11 +5,12 @@
 //! To *abandon* a task is to fail it without a result. A task runs *in place* if it runs in the user's own folder,
 //! where a second run could do harm.
 
-use super::{in_place, rows, vanishing, verifiers};
+use super::{rows, vanishing, verifiers};
 use crate::jobs::{Job, Progress};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::{advance, fail};
 use crate::rules::base::retries::{FailureKind, LAST_ATTEMPT, has_reached_limit, is_permanent, may_fit_elsewhere};
+use crate::scheduler::FailureReport;
 use crate::world::World;
 use forge_event::{
     Abandonment, AgentId, Diagnostic, Failure, JobId, LeaseId, RequeueReason, Runs, ShardAbandoned, ShardIndex,
@@ -21,11 +22,14 @@ const FIRST_TASK_COUNT: ShardIndex = 10;
 
 /// Requeues tasks after an attempt by `agent`, and gives up on those that have reached a limit.
 ///
-/// `reported` is the agent's own error, if it has sent one. The tasks are always requeued first, because only a queued
+/// `report` is the agent's own error, if it has sent one. The tasks are always requeued first, because only a queued
 /// task can be abandoned.
-pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
+pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, report: Option<FailureReport>) {
+    let never_started = report.as_ref().is_some_and(|report| report.never_started);
+    let reported = report.map(|report| report.diagnostic);
     d.emit(e.clone());
-    if in_place::forbids_repeat(&d.world, &e, reported.as_ref()) {
+    // A cancelled task is requeued only to be recorded as cancelled.
+    if d.world.jobs[e.job].in_place().is_some() && !never_started && e.reason != RequeueReason::Cancelled {
         let cause = Abandonment::InPlace(e.reason, reported);
         return d.emit(ShardAbandoned { job: e.job, agent, shards: e.shards, cause });
     }
@@ -50,7 +54,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
         return true;
     }
     // If the task has a result already, that result is judged once nobody else can be asked.
-    if !verifiers::vote_groups(world, e.job, task).is_empty() {
+    if !verifiers::poll(world, e.job, task).is_empty() {
         return false;
     }
     // A revoked lease counts against the task only if agents keep vanishing while they run it.

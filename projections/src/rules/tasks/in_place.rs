@@ -1,63 +1,49 @@
-//! Tasks that run in place. Two runs would write to one folder, so one that may have started is never repeated unasked.
+//! Tasks that run in place. Two runs would write to one folder, so each task starts at most once.
 //!
-//! No failure is rerun on another agent, then. A broken machine is recognised by failing while another one does not.
+//! The hub cannot see whether a program has started, so it relies on two things that the agent says:
+//!
+//! * A failure report can promise that the task has *never started*, and never will. Only then is the task attempted
+//!   again. If its lease ends in any other way without a result, the task fails as lost.
+//! * When an agent connects, it identifies its *process*. The hub sends it all of its leases again. A process that has
+//!   had the previous session knows which of them it has started, and starts only the others. Any other process cannot
+//!   know that, so its leases end, except for those that it lists as its own.
+//!
+//! No failure is rerun on another agent either. The [judge](crate::judge) recognises a broken machine by comparing
+//! different tasks of the same script.
 //!
 //! *In place* means in the user's own folder, with the user's environment. A *pool* starts machines on demand, often
 //! with a limited lifetime. A *row* is a task's final outcome.
 
+use crate::jobs::Job;
+use crate::judge::{Delay, Work};
 use crate::rules::base::candidates::{Objection, candidates};
 use crate::world::{RowOutcome, TaskRow, World};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AgentJoined, AttemptNumber, Diagnostic, DurationMs, FailureCode, JobCancelRequested, JobId, RequeueReason,
-    Runs, ShardIndex, ShardRequeued, Timestamp,
+    AgentId, AgentJoined, AttemptNumber, DurationMs, JobCancelRequested, JobId, Resources, Runs, ShardIndex, Timestamp,
 };
 
-/// The codes with which an agent reports that a program has not started. After the start, it reports only `lost`.
-const NOT_STARTED: [FailureCode; 20] = [
-    FailureCode::AgentDisk,
-    FailureCode::AgentTooSmall,
-    FailureCode::ArgumentsTooLong,
-    FailureCode::BadPayload,
-    FailureCode::BlobUnreachable,
-    FailureCode::FolderNotShared,
-    FailureCode::GpuUnavailable,
-    FailureCode::InterpreterNotFound,
-    FailureCode::Killed,
-    FailureCode::LauncherFailed,
-    FailureCode::NetworkNotAllowed,
-    FailureCode::NotStartedInTime,
-    FailureCode::ProgramNotFound,
-    FailureCode::ProgramNotStarted,
-    FailureCode::PythonNotFound,
-    FailureCode::PythonNotStarted,
-    FailureCode::SandboxUnavailable,
-    FailureCode::ScratchUnwritable,
-    FailureCode::SecretNotProvided,
-    FailureCode::UnknownKind,
-];
+/// A failing machine is compared with at most this many others.
+const COMPARED_MAX: usize = 64;
 /// A pool's machine needs the time for a task's limit, or this percentage of its lifetime, whichever is less.
 const LIFETIME_PERCENT: u64 = 75;
 
-/// Returns whether tasks whose attempt has ended without a result run in place, and may have started.
-pub fn forbids_repeat(world: &World, e: &ShardRequeued, reported: Option<&Diagnostic>) -> bool {
-    let is_unstarted = reported.is_some_and(|it| NOT_STARTED.contains(&it.code) || it.code.shortage().is_some());
-    world.jobs[e.job].in_place().is_some() && !is_unstarted && e.reason != RequeueReason::Cancelled
-}
-
-/// Returns the leases that an agent would start a second time, because it may have restarted since it got them.
+/// Returns the leases of tasks in place that an agent has been granted, but does not list when it joins.
 ///
 /// Each entry has the job, the attempt number and the tasks of one grant.
-pub fn leases_at_risk(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNumber, Runs)> {
-    // An ephemeral agent cannot return after a restart, and one that still holds tasks has not restarted.
-    let is_same_process = e.capabilities.is_ephemeral || !e.held.is_empty();
-    if is_same_process {
-        return Vec::new();
+pub fn forgotten_leases(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNumber, Runs)> {
+    let mut forgotten = Vec::new();
+    for grant in world.scheduler.leases().of(e.agent) {
+        if world.jobs.unfinished(grant.job).is_some_and(|job| job.in_place().is_some()) {
+            let unlisted = grant.leases().filter(|lease| !e.held.contains(lease));
+            let tasks = Runs::ascending(unlisted.map(|lease| lease.shard));
+            if !tasks.is_empty() {
+                forgotten.push((grant.job, grant.attempt, tasks));
+            }
+        }
     }
-    let runs_in_place = |id| world.jobs.unfinished(id).is_some_and(|job| job.in_place().is_some());
-    let grants = world.scheduler.leases().of(e.agent).iter().filter(|grant| runs_in_place(grant.job));
-    grants.map(|grant| (grant.job, grant.attempt, grant.shards.clone())).collect()
+    forgotten
 }
 
 /// Cancels the jobs whose tasks may have run in the part of the history that a recovery has lost.
@@ -75,15 +61,56 @@ fn machine_of(world: &World, agent: AgentId) -> String {
     if is_pooled { world.agents[agent].capabilities.host.clone() } else { agent.to_string() }
 }
 
-/// Extends or ends the run of failures of a row's machine.
+/// Returns the work to which a job's tasks belong, if they run in place.
+fn work_of(job: &Job) -> Option<Work> {
+    Some(Work { user: job.in_place()?.user, program: job.program()? })
+}
+
+/// Returns the longest time for which a machine other than `machine`, and that is not failing, has been running a task
+/// of this work.
+fn running_elsewhere(world: &World, work: Work, machine: &str) -> DurationMs {
+    let runs = &world.scheduler.track_records().in_place;
+    let now = world.elapsed();
+    let times = world.agents.connected().filter_map(|agent| {
+        let grants = world.scheduler.leases().of(agent).iter();
+        // A task without a reservation was sent ahead, and may not have started.
+        let running = grants.filter(|grant| grant.reserved != Resources::NONE);
+        let of_work = running.filter(|grant| work_of(&world.jobs[grant.job]) == Some(work));
+        let started_at = of_work.map(|grant| grant.assigned_at.elapsed).min()?;
+        Some((machine_of(world, agent), now.since(started_at)))
+    });
+    let of_sound = times.take(COMPARED_MAX).filter(|(other, _)| other != machine && !runs.is_failing(work, other));
+    of_sound.map(|(_, time)| time).max().unwrap_or_default()
+}
+
+/// Tells the judge how a task has ended, if it ran in place.
 pub(super) fn count_row(world: &mut World, row: &TaskRow) {
-    if let Some(folder) = world.jobs[row.job].in_place()
-        && row.outcome != RowOutcome::Cancelled
-    {
-        let machine = (folder.user, machine_of(world, row.agent));
-        let now = world.elapsed();
-        world.scheduler.track_records_mut().streaks.count(machine, row.has_succeeded, now);
+    let Some(work) = work_of(&world.jobs[row.job]).filter(|_| row.outcome != RowOutcome::Cancelled) else { return };
+    let machine = machine_of(world, row.agent);
+    if row.has_succeeded {
+        return world.scheduler.track_records_mut().in_place.count_success(work, &machine);
     }
+    // A task that was lost has no recorded start, and counts as having failed at once.
+    let lasted = row.start.map_or(DurationMs(0), |start| row.at.since(start.at));
+    let elsewhere = running_elsewhere(world, work, &machine);
+    let now = world.elapsed();
+    world.scheduler.track_records_mut().in_place.count_failure((work, &machine), lasted, now, elsewhere);
+}
+
+/// Returns how long an agent has to wait for a task in place because such tasks keep failing on its machine.
+fn delay(world: &World, (id, task): (JobId, ShardIndex), agent: AgentId) -> Option<Delay> {
+    let work = work_of(&world.jobs[id])?;
+    let runs = &world.scheduler.track_records().in_place;
+    let machine = machine_of(world, agent);
+    if !runs.is_failing(work, &machine) {
+        return None;
+    }
+    // If every machine is failing, the program is to blame.
+    candidates(world, id, task).find(|other| !runs.is_failing(work, &machine_of(world, *other)))?;
+    let grants = world.scheduler.leases().of(agent).iter();
+    let of_user = grants.filter(|grant| work_of(&world.jobs[grant.job]).is_some_and(|other| other.user == work.user));
+    let started_at = of_user.map(|grant| grant.assigned_at.elapsed).max();
+    runs.delay((work, &machine), started_at, world.elapsed(), || running_elsewhere(world, work, &machine))
 }
 
 /// Returns why a task that runs in place should not be risked on an agent. `wake_at` is told when that may lapse.
@@ -94,7 +121,7 @@ pub fn objection(
     wake_at: impl Fn(Timestamp),
 ) -> Option<Objection> {
     let job = &world.jobs[id];
-    let user = job.in_place()?.user;
+    job.in_place()?;
     let record = &world.scheduler.fleet()[agent];
     // The task runs at most once, so a pool's machine has to stay long enough for it. The cap keeps a task with a long
     // time limit from being refused by every machine. Other agents need not stay for any time.
@@ -105,12 +132,8 @@ pub fn objection(
         return Some(Objection::LeavesTooSoon);
     }
 
-    // A machine is paused for a user after several of that user's tasks in a row have failed on it. A job that was
-    // submitted well after the last failure is exempt, because the user may have fixed the cause.
-    let pause_of = |agent| world.scheduler.track_records().streaks.pause(&(user, machine_of(world, agent)));
-    let pause = pause_of(agent).filter(|pause| pause.applies(job.created_elapsed, world.elapsed()))?;
-    // If every machine is failing, the program is to blame.
-    candidates(world, id, task).find(|other| pause_of(*other).is_none())?;
-    wake_at(world.clocks().date_of(pause.until));
-    Some(Objection::FailingInPlace(agent))
+    let Delay { until, is_compared } = delay(world, (id, task), agent)?;
+    let until = world.clocks().date_of(until);
+    wake_at(until);
+    Some(Objection::Failing { agent, until, is_compared })
 }

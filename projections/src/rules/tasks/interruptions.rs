@@ -7,12 +7,12 @@
 use super::outcomes;
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::AttemptCheckpoint;
+use crate::judge::OutcomeKind;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::history::amend_history;
 use crate::rules::base::leases::withdrawal;
 use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
-use crate::verification::OutcomeKind;
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;

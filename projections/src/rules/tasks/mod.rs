@@ -11,13 +11,8 @@
 //!
 //! # Voting
 //!
-//! Suppose that task 7 fails on agent A. If the hub believed A, one broken machine would fail every task that it got,
-//! and it would get many, because it is always free. So the hub reruns task 7 on agent B. If the task fails there too,
-//! the program is at fault, and the task has failed. If it succeeds, that success stands, and A has been
-//! *contradicted*. An agent that is contradicted much more often than the others gets no more of this job's tasks for a
-//! while.
-//!
-//! A client can also have successes checked, by asking for verification. The same steps serve both cases:
+//! The [judge](crate::judge) decides which outcomes are checked, which result stands, and which agents get less work.
+//! Start there. These modules tell it what has happened, and carry out its answers:
 //!
 //! 1. [`outcomes`] records how an agent says that its attempt has ended, and decides whether to check that.
 //! 2. [`verifiers`] says which agents may run the task again.
@@ -34,7 +29,7 @@
 //! * A task that runs [in place](in_place), and may have started, is never run again unless the client has asked for
 //!   that.
 //!
-//! `hub/docs/explanation/scheduling.md` describes the same rules for users.
+//! `hub/docs/explanation/broken-machines.md` describes the same rules for users.
 
 pub mod additions;
 pub mod attempts;

@@ -16,6 +16,6 @@ pub fn objections(
     wake_at: impl Fn(Timestamp) + Copy,
 ) -> impl Fn(AgentId) -> Option<Objection> {
     // Preparing this function takes a search of the agents, so do that only if it is needed.
-    let as_verifier = LazyCell::new(move || verifiers::objections(world, task, demand));
+    let as_verifier = LazyCell::new(move || verifiers::objections(world, task, demand, wake_at));
     move |agent| in_place::objection(world, task, agent, wake_at).or_else(|| (*as_verifier)(agent))
 }

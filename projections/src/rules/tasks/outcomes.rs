@@ -7,15 +7,8 @@
 //! agent that is quarantined, has been outvoted in the project, or whose last check was disputed. Of the remaining
 //! successes, a random sample is checked, at the rate of the job's mode.
 //!
-//! In an **unverified job**, a success always stands. A failure is checked within a budget that each agent has for the
-//! whole job: two failures, and one more for every four tasks for which that agent had the first result, including the
-//! one at hand. An agent that is contradicted more often than its peers has all of its failures checked. A failure
-//! beyond the budget waits for the verdicts on the agent's earlier failures, and stands at once if there are none to
-//! wait for.
-//!
-//! For example, agent A fails its first three tasks. The first two are rerun on agent B, and the third is *pending*. If
-//! B fails both as well, A is believed, and the third task fails without a rerun. If B succeeds, the third is rerun
-//! too.
+//! In an **unverified job**, a success always stands, and the [judge](crate::judge) decides which failures are checked.
+//! A failure that waits for the verdicts on its agent's earlier ones is *pending*.
 //!
 //! A failure in an unverified job is never checked if the task runs in place, is its job's only task, has already
 //! failed on another agent, or has no other agent to go to.
@@ -26,25 +19,13 @@
 use super::{interruptions, rows, verdicts, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::{Check, EndedAttempt};
+use crate::judge::{Need, OutcomeKind, ReportedOutcomes, TrackRecord};
 use crate::random::{Random, split_mix};
 use crate::rules::base::history::amend_history;
 use crate::scheduler::Rerun;
-use crate::verification::{LastCheck, OutcomeKind, ReportedOutcomes};
 use crate::world::World;
 use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, DurationMs, JobId, LeaseId, RequeueReason, ShardIndex};
-
-/// An unverified job repeats this many of each agent's failures, and one more for every `TASKS_PER_REPEAT` tasks.
-const FIRST_REPEATS: u64 = 2;
-const TASKS_PER_REPEAT: u64 = 4;
-
-/// What it takes for a result to stand.
-enum Need {
-    Nothing,
-    /// The agent's earlier reports have to hold.
-    EarlierVerdicts,
-    Verifier,
-}
 
 /// Changes the reports about a task, and keeps the agents' lists of unsettled ones in step.
 ///
@@ -129,15 +110,7 @@ pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome,
 /// draw is made after the result has arrived, so no agent can know which ones are checked.
 fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
-    // An agent is unproven if this is its first success in the job, or if its last check ended in disagreement.
-    let is_unproven = world.scheduler.track_records_mut().update(id, agent, |record| match record.last_check {
-        LastCheck::None => {
-            record.last_check = LastCheck::Pending;
-            true
-        }
-        LastCheck::Disputed | LastCheck::Outnumbered => true,
-        LastCheck::Pending | LastCheck::Agreed => false,
-    });
+    let is_unproven = world.scheduler.track_records_mut().update(id, agent, TrackRecord::check_success);
     let job = &world.jobs[id];
     // The task's number is mixed into the seed, so that the results of one event get separate draws.
     let mut random = Random(split_mix(world.batch.random().0, task.into()));
@@ -149,8 +122,7 @@ fn need_of_verified_success(world: &mut World, agent: AgentId, lease: LeaseId) -
     if is_due { Need::Verifier } else { Need::Nothing }
 }
 
-/// Decides whether a failure in an unverified job is rerun on another agent, and if so deducts that from the budget of
-/// `agent`.
+/// Decides whether a failure in an unverified job is rerun on another agent.
 fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId) -> Need {
     let LeaseId { job: id, shard: task, .. } = lease;
     let job = &world.jobs[id];
@@ -160,16 +132,5 @@ fn need_of_unverified_failure(world: &mut World, agent: AgentId, lease: LeaseId)
     if is_only_task || has_failed_elsewhere || verifiers::available(world, id, task).all(|(other, _)| other == agent) {
         return Need::Nothing;
     }
-    // An agent stands out if it is contradicted much more often than its peers. The budget then does not apply.
-    let stands_out = world.scheduler.track_records().stands_out(id, agent, 0);
-    world.scheduler.track_records_mut().update(id, agent, |record| {
-        if stands_out || record.repeat_count < FIRST_REPEATS + record.task_count / TASKS_PER_REPEAT {
-            record.repeat_count += 1;
-            Need::Verifier
-        } else if record.unsettled.is_empty() {
-            Need::Nothing
-        } else {
-            Need::EarlierVerdicts
-        }
-    })
+    world.scheduler.track_records_mut().check_failure(id, agent)
 }

@@ -4,6 +4,7 @@
 //!
 //! A *review* freezes an agent's held earnings from one project until an operator has settled it.
 
+use crate::judge::ReportedOutcome;
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::agents::restart_absence;
@@ -17,10 +18,10 @@ const SLOWDOWN_MAX: u64 = 4;
 const COLD_START_MAX: DurationMs = DurationMs(5_000);
 
 /// Opens a review for each agent that has charged far more time for a task, however its attempt ended, than the fastest
-/// of the `agreeing` ones. The last of those has taken `ran`.
+/// of the `agreeing` ones. The last of those has taken `ran`, and `has_succeeded` is their outcome.
 ///
 /// The task stands for those that were not repeated, so the review covers all of the agent's pay from that project.
-pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs) {
+pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs, has_succeeded: bool) {
     let task = ShardId { job: lease.job, shard: lease.shard };
     let project = world.jobs[task.job].project();
     let reports = world.scheduler.history(task.job, task.shard).reports.including_excused();
@@ -40,7 +41,10 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
         agreeing.len() > 1
             || record.is_some_and(|record| record.contradicted_by.len() > 1 || record.exclusion_count > 0)
     };
-    for report in reports.iter().filter(|report| report.ran.0 > plausible_ms_max && is_corroborated(report.agent())) {
+    // A program that succeeds may take far longer than one that fails at once, for example on a missing library.
+    let is_comparable = |report: &&ReportedOutcome| has_succeeded || !report.is_success();
+    let is_excessive = |report: &&ReportedOutcome| report.ran.0 > plausible_ms_max && is_corroborated(report.agent());
+    for report in reports.iter().filter(is_comparable).filter(is_excessive) {
         // `held` returns a new map, so removing an entry from it changes no state.
         let amount = world.ledger.holdback().held(report.agent()).remove(&project).unwrap_or_default();
         let review = Review { amount, task, ran: report.ran, verifier_ran };

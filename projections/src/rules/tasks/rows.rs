@@ -11,6 +11,7 @@ use super::{consequences, interruptions, outcomes, reviews, verifiers};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::{AttemptCheckpoint, AttemptStart, Check, Progress};
+use crate::judge::{OutcomeKind, ReportedOutcomes};
 use crate::rules::base::candidates::{candidates, candidates_for};
 use crate::rules::base::decider::Decider;
 use crate::rules::base::history::amend_history;
@@ -19,7 +20,6 @@ use crate::rules::base::payments::release_escrow;
 use crate::rules::base::retries::LAST_ATTEMPT;
 use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
-use crate::verification::{OutcomeKind, ReportedOutcomes};
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -323,7 +323,7 @@ pub(super) fn finish_with_result(
     // whether they charged far too much time for it.
     consequences::count_contradictions(world, ended.lease, agreeing, has_succeeded);
     if has_succeeded || check == Check::Passed {
-        reviews::compare_times(world, ended.lease, agreeing, usage.duration);
+        reviews::compare_times(world, ended.lease, agreeing, usage.duration, has_succeeded);
     }
     let mut row = TaskRow {
         batch: Run { first: task, last: task + outcome.count - 1 },

@@ -1,96 +1,41 @@
-//! Deciding which of a task's results stands.
+//! Asks the [judge](crate::judge) for the verdicts on tasks, and carries them out.
 //!
-//! Each agent that has run a task to its end has one *vote*, which is its result. Votes with the same output form a
-//! *vote group*. In an unverified job, outputs are not compared, and all failures agree. A group has a *quorum* if it
-//! has two independent voters, or as many as the client has asked for. For the quorum, agents of one provider count as
-//! one voter, unless they are anchors, the job is unverified, or the job could run on only one provider when it was
-//! admitted.
-//!
-//! [`decide_verdict`] takes the first of these cases that applies:
-//!
-//! 1. A group has a quorum. Its result is confirmed, and every agent that succeeded with another result is *outvoted*.
-//! 2. Another agent can be asked. There is no verdict yet, and the task runs again.
-//! 3. Nobody else can be asked. The result with the most votes stands, but is not confirmed.
-//!
-//! A task is left *undecided*, and fails as disputed or unconfirmed, wherever these rules would have to guess. In case
-//! 1, that is if the quorum consists of timeouts, because those agents may only be slower than one that succeeded, or
-//! if the job would then have outvoted most of the agents that can run it. In case 3, it is if any other group has
-//! succeeded, or if the largest group is a success that is tied or that may not stand unconfirmed.
-//!
-//! For example, in a verified job, agent A of provider P returns output X, and agent B of provider Q returns Y. Neither
-//! group has a quorum, so the task runs again. If agent C of provider R returns Y, then Y is confirmed and A is
-//! outvoted. If C returns Z instead and there is no fourth agent, the task fails as disputed.
-//!
-//! A task gets at most three votes more than its quorum, because an erratic program would otherwise run on every agent.
-//! For the same reason, a job stops after three disputed tasks if none has been confirmed.
+//! A task that the judge leaves undecided fails as disputed or unconfirmed. A job stops after three disputed tasks if
+//! none has been confirmed, because its program is then probably erratic.
 //!
 //! A *report* is how an agent says that its attempt has ended, whether or not that is a vote. A task is *pending* while
 //! it waits for a verdict without running again, and the verdict gives it its *row*, the record of its final outcome.
-//! An *anchor* is an agent that the operator trusts.
 
 use super::{consequences, interruptions, rows, verifiers};
 use crate::adapter::Adapters;
 use crate::jobs::{Check, Progress};
+use crate::judge::{FIRST_DISPUTES_MAX, Prospect, Verdict};
 use crate::rules::base::candidates::candidates;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::{advance, fail};
 use crate::rules::base::retries::LAST_ATTEMPT;
 use crate::scheduler::ShardState;
-use crate::verification::ReportedOutcome;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Abandonment, AgentId, Failure, JobId, RequeueReason, Runs, ShardIndex, ShardRequeued, TaskSettled};
 
 /// One batch looks at this many watched agents of the oldest jobs, plus a random sample of the same size.
 const WATCHED_SEEN_MAX: usize = 32;
-/// A task gets at most this many more votes than have to agree. An erratic program would otherwise run everywhere.
-const EXTRA_VOTES_MAX: usize = 3;
-/// A task's results are judged as they are once this many more agents have tried it without voting.
-const ABSTENTIONS_MAX: usize = 8;
-/// A job stops once this many tasks are disputed while none is confirmed.
-const FIRST_DISPUTES_MAX: u64 = 3;
-
-fn agents_of(votes: &[&ReportedOutcome]) -> Vec<AgentId> {
-    votes.iter().map(|vote| vote.agent()).collect()
-}
 
 /// Returns the verdict on a task, or `None` if it has to run again.
 ///
 /// A verdict with no `agreeing` agents leaves the task undecided. A task without votes gets `None`.
 pub(super) fn decide_verdict(world: &World, id: JobId, task: ShardIndex) -> Option<TaskSettled> {
-    let job = &world.jobs[id];
-    let vote_groups = verifiers::vote_groups(world, id, task);
-    // The groups are sorted by size, with the largest first.
-    let leading = vote_groups.first()?;
+    let can_spare = |outvoted: &[AgentId]| !would_lose_most_agents(world, (id, task), outvoted);
     let undecided = TaskSettled { job: id, task, agreeing: Vec::new(), is_confirmed: false, outvoted: Vec::new() };
-    let successes_outside = |group: &[&ReportedOutcome]| {
-        let successes = vote_groups.iter().flatten().filter(|vote| vote.is_success() && vote.kind != group[0].kind);
-        Vec::from_iter(successes.map(|vote| vote.agent()))
-    };
-
-    if let Some(winners) =
-        vote_groups.iter().find(|group| verifiers::has_quorum(world, job, agents_of(group).into_iter()))
-    {
-        let outvoted = successes_outside(winners);
-        // Agents that run out of time may only be slower.
-        let have_timed_out = winners.iter().all(|vote| vote.is_failure() && Some(vote.ran) >= job.time_limit(task));
-        if !outvoted.is_empty() && (have_timed_out || would_lose_most_agents(world, (id, task), &outvoted)) {
-            return Some(undecided);
+    match verifiers::poll(world, id, task).verdict(can_spare, || prospect(world, id, task)) {
+        Verdict::RunAgain => None,
+        Verdict::Confirmed { agreeing, outvoted } => {
+            Some(TaskSettled { agreeing, is_confirmed: true, outvoted, ..undecided })
         }
-        return Some(TaskSettled { agreeing: agents_of(winners), is_confirmed: true, outvoted, ..undecided });
+        Verdict::Unconfirmed { agreeing } => Some(TaskSettled { agreeing, ..undecided }),
+        Verdict::Undecided => Some(undecided),
     }
-    let needs_confirmation = leading.iter().any(|vote| verifiers::must_be_confirmed(world, job, vote.agent()));
-    if can_ask_again(world, (id, task), &vote_groups, needs_confirmation) {
-        return None;
-    }
-
-    // Nobody else can be asked. The leading result stands unchecked, unless another one is as credible.
-    let is_tied = vote_groups.get(1).is_some_and(|second| second.len() == leading.len());
-    let is_doubtful_success = leading[0].is_success() && (is_tied || needs_confirmation);
-    if is_doubtful_success || !successes_outside(leading).is_empty() {
-        return Some(undecided);
-    }
-    Some(TaskSettled { agreeing: agents_of(leading), ..undecided })
 }
 
 /// Returns whether a job would have outvoted most of its agents. Unless they could all be in league, its program is
@@ -104,39 +49,30 @@ fn would_lose_most_agents(world: &World, (id, task): (JobId, ShardIndex), outvot
     remaining.take(lost.len()).count() < lost.len() && verifiers::has_quorum(world, job, lost.into_iter())
 }
 
-/// Returns whether a task can get another vote, or has to wait for an agent that could give one.
-///
-/// `needs_confirmation` says that the leading result may not stand unless another agent confirms it.
-fn can_ask_again(
-    world: &World,
-    (id, task): (JobId, ShardIndex),
-    vote_groups: &[Vec<&ReportedOutcome>],
-    needs_confirmation: bool,
-) -> bool {
+/// Returns whether a task can get another vote, now or later.
+fn prospect(world: &World, id: JobId, task: ShardIndex) -> Prospect {
     let job = &world.jobs[id];
     let history = world.scheduler.history(id, task);
-    let abstention_count = history.reports.iter().filter(|report| !report.is_vote()).count();
-    let is_exhausted = vote_groups.iter().flatten().count() >= job.agreeing_min() + EXTRA_VOTES_MAX
-        || abstention_count >= ABSTENTIONS_MAX
-        || history.failed_attempts.have_too_many_vanished()
-        || history.last_attempt >= LAST_ATTEMPT;
-    if is_exhausted {
-        return false;
+    if history.failed_attempts.have_too_many_vanished() || history.last_attempt >= LAST_ATTEMPT {
+        return Prospect::None;
     }
     if verifiers::available(world, id, task).next().is_some() {
-        return true;
+        return Prospect::Available;
     }
-    // No agent can vote now. Only a verified job waits for one, and only if the votes so far agree and the task has
-    // neither crashed an agent nor gone unanswered too often. The wait also needs a reason: the result must be
-    // confirmed, the job has checked nothing yet, or a pool could start a suitable machine.
+    // Only a verified job waits for an agent, and only if the task has neither crashed one nor gone unanswered too
+    // often.
+    let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return Prospect::None };
+    if !history.failed_attempts.crashed.is_empty()
+        || history.reports.iter().any(|report| report.has_given_up(job.is_critical()))
+    {
+        return Prospect::None;
+    }
     let demand = job.demand(task);
     let has_pool =
         world.pools_for(&demand).any(|pool| pool.is_live() && verifiers::welcomes(world, id, task, pool.provider));
-    let Some(counts) = job.task_verification().map(|verification| verification.counts) else { return false };
+    // A job that has checked nothing yet would otherwise end without any verification at all.
     let has_checked_nothing = counts.confirmed + counts.empty + counts.disputed == 0;
-    let was_refused = !history.failed_attempts.crashed.is_empty()
-        || history.reports.iter().any(|report| verifiers::has_given_up(job, report));
-    vote_groups.len() == 1 && !was_refused && (needs_confirmation || has_checked_nothing || has_pool)
+    if has_pool || has_checked_nothing { Prospect::Expected } else { Prospect::Possible }
 }
 
 /// Settles the tasks whose verdicts are due.
@@ -169,9 +105,8 @@ fn is_pending(world: &World, job: JobId, task: ShardIndex) -> bool {
 /// An agent is *believed* if the job is unverified and the agent is not contradicted much more often than its peers.
 /// Its pending failures then stand without a rerun, but only up to the first task that still awaits another agent.
 fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
-    // With a margin of 0, no allowance is made for chance. Excluding an agent takes more evidence than this.
     let is_believed =
-        d.world.jobs[job].task_verification().is_none() && !d.world.scheduler.track_records().stands_out(job, agent, 0);
+        d.world.jobs[job].task_verification().is_none() && d.world.scheduler.track_records().is_believed(job, agent);
     let unsettled = d.world.scheduler.track_records().unsettled(job, agent).to_vec();
     for task in unsettled {
         // Settling a task takes it off the live list. So if this task is not first there, an earlier one still waits.
@@ -243,10 +178,10 @@ pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     if !is_pending(world, e.job, e.task) {
         advance(world, e.job, Progress::Settled { were_started: true }, 1);
     }
-    let is_disputed = verifiers::vote_groups(world, e.job, e.task).len() > 1;
+    let is_disputed = verifiers::poll(world, e.job, e.task).is_split();
     // Rows are recalled first, because this task's row may complete the job.
     if world.jobs[e.job].task_verification().is_some() {
-        consequences::of_comparison(world, e, is_disputed);
+        consequences::of_comparison(world, e);
     }
     // If no result stands, the task fails, and its row names the last agent that reported.
     let Some(winner) = e.agreeing.last().and_then(|agent| reports.of(*agent)) else {

@@ -1,49 +1,44 @@
 //! Which agents may have a task's next attempt.
 //!
 //! A *verifier* is an agent that runs a task again to check another agent's outcome. A *report* is how an agent says
-//! that its attempt has ended, and a *vote* is a report with a result. Votes that agree form a *vote group*. A *voter*
+//! that its attempt has ended, and a *vote* is a report with a result. A task's votes form its *poll*. A *voter*
 //! is an agent, or a provider whose agents count only once together. An *anchor* is an agent that the operator trusts.
 //! A *critical* job needs every result to be confirmed.
 
 use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
+use crate::judge::{self, Class, Health, OutcomeKind, Poll, REQUESTS_MAX, ReportedOutcome, Vote, Voter};
 use crate::rules::base::candidates::{Objection, availability, candidates, crash_testers};
-use crate::verification::{OutcomeKind, ReportedOutcome};
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::LazyCell;
-use core::cmp::Reverse;
-use forge_event::{AgentId, JobId, ProviderId, ShardIndex, Timestamp, Verify};
+use forge_event::{AgentId, Gpus, JobId, ProviderId, ShardIndex, Timestamp, Verify};
 
-/// An agent gets no new tasks of a job while it has this many unsettled reports for each of its CPUs.
-const UNSETTLED_PER_CPU_MAX: usize = 2;
-/// How often an agent is asked for a result that it fails to deliver.
-const REQUESTS_MAX: u8 = 3;
-/// The same if the task would fail without it. With their backoff, these take about five minutes.
-const CRITICAL_REQUESTS_MAX: u8 = 16;
 /// The best kind of verifier is chosen among this many agents.
 const VERIFIERS_SEEN_MAX: usize = 64;
 
-/// Agents whose agreement counts once.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Voter {
-    Provider(ProviderId),
-    Agent(AgentId),
+/// Returns the voter for which an agent votes in a job.
+fn voter_of(world: &World, job: &Job, id: AgentId) -> Voter {
+    let agent = &world.agents[id];
+    // An anchor votes for itself instead of for its provider, unless the client has asked for a quorum of providers.
+    let is_neutral = agent.anchor && !matches!(job.submitted.verify, Some(Verify::Quorum { .. }));
+    if job.independence() == Independence::Provider && !is_neutral {
+        Voter::Provider(agent.provider)
+    } else {
+        Voter::Agent(id)
+    }
 }
 
-impl Voter {
-    fn of(world: &World, job: &Job, id: AgentId) -> Voter {
-        let agent = &world.agents[id];
-        // An anchor votes for itself instead of for its provider, unless the client has asked for a quorum of
-        // providers.
-        let is_neutral = agent.anchor && !matches!(job.submitted.verify, Some(Verify::Quorum { .. }));
-        if job.independence() == Independence::Provider && !is_neutral {
-            Voter::Provider(agent.provider)
-        } else {
-            Voter::Agent(id)
-        }
-    }
+/// Returns the class of a machine with this CPU class and these GPUs, as far as it matters to a job.
+fn class_with<'w>(job: &Job, cpu: &'w str, gpus: Option<&'w str>) -> Class<'w> {
+    let gpus = gpus.filter(|_| job.uses_gpu()).map(Gpus::of);
+    Class { cpu, gpu_model: gpus.map(|gpus| gpus.model) }
+}
+
+fn class_of<'w>(world: &'w World, job: &Job, agent: AgentId) -> Class<'w> {
+    let capabilities = &world.agents[agent].capabilities;
+    class_with(job, &capabilities.cpu_class, capabilities.gpu.as_deref())
 }
 
 /// Lets the agents of a job that has just been admitted confirm each other, if they all have one provider.
@@ -64,12 +59,8 @@ pub fn choose_independence(world: &mut World, id: JobId) {
 }
 
 /// Returns whether a result is confirmed if these agents agree on it.
-pub fn has_quorum(world: &World, job: &Job, mut agents: impl Iterator<Item = AgentId>) -> bool {
-    let mut parties = BTreeSet::new();
-    agents.any(|agent| {
-        parties.insert(Voter::of(world, job, agent));
-        parties.len() >= job.agreeing_min()
-    })
+pub fn has_quorum(world: &World, job: &Job, agents: impl Iterator<Item = AgentId>) -> bool {
+    judge::has_quorum(agents.map(|agent| voter_of(world, job, agent)), job.agreeing_min())
 }
 
 /// Returns whether an agent's success in a verified job may never stand unchecked.
@@ -79,55 +70,47 @@ pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> boo
         || world.scheduler.fleet().outvoted_in(job.project(), agent).is_some()
 }
 
-/// Returns the votes about a task, grouped by their result and with the largest groups first. Those of agents that
-/// have been discredited since do not count.
-pub fn vote_groups(world: &World, job: JobId, task: ShardIndex) -> Vec<Vec<&ReportedOutcome>> {
-    // `is_suspect` means that the agent is quarantined or removed.
-    let is_credible = |agent| !world.verification.trust()[agent].is_suspect() && !world.jobs[job].has_outvoted(agent);
-    let reports = world.scheduler.history(job, task).reports.iter();
-    let mut vote_groups: Vec<Vec<&ReportedOutcome>> = Vec::new();
-    for vote in reports.filter(|report| report.is_vote() && is_credible(report.agent())) {
-        match vote_groups.iter_mut().find(|group| group[0].kind == vote.kind) {
-            Some(group) => group.push(vote),
-            None => vote_groups.push(alloc::vec![vote]),
+/// Returns the votes on a task. Those of agents that have been discredited since do not count.
+pub(crate) fn poll(world: &World, id: JobId, task: ShardIndex) -> Poll<'_> {
+    let job = &world.jobs[id];
+    let reports = &world.scheduler.history(id, task).reports;
+    let votes = reports.iter().filter_map(|report| {
+        let OutcomeKind::Vote { has_succeeded, product } = report.kind else { return None };
+        let agent = report.agent();
+        // `is_suspect` means that the agent is quarantined or removed.
+        if world.verification.trust()[agent].is_suspect() || job.has_outvoted(agent) {
+            return None;
         }
-    }
-    vote_groups.sort_by_key(|group| Reverse(group.len()));
-    vote_groups
-}
-
-fn includes(world: &World, job: JobId, group: &[&ReportedOutcome], voter: Voter) -> bool {
-    group.iter().any(|vote| Voter::of(world, &world.jobs[job], vote.agent()) == voter)
-}
-
-/// Returns whether a voter's agreement would bring one of the leading results closer to being confirmed.
-fn would_count(world: &World, job: JobId, vote_groups: &[Vec<&ReportedOutcome>], voter: Voter) -> bool {
-    let mut leading = vote_groups.iter().take_while(|group| group.len() == vote_groups[0].len());
-    vote_groups.is_empty() || leading.any(|group| !includes(world, job, group, voter))
+        Some(Vote {
+            agent,
+            voter: voter_of(world, job, agent),
+            class: class_of(world, job, agent),
+            has_succeeded,
+            product,
+            has_timed_out: !has_succeeded && Some(report.ran) >= job.time_limit(task),
+            needs_confirmation: must_be_confirmed(world, job, agent),
+        })
+    });
+    let abstention_count = reports.iter().filter(|report| !report.is_vote()).count();
+    Poll::new(votes, job.agreeing_min(), abstention_count)
 }
 
 /// Returns whether a new agent of this provider could have a task's next attempt.
 pub fn welcomes(world: &World, job: JobId, task: ShardIndex, provider: ProviderId) -> bool {
-    would_count(world, job, &vote_groups(world, job, task), Voter::Provider(provider))
-}
-
-/// Returns whether an agent has been asked often enough without voting.
-pub(super) fn has_given_up(job: &Job, report: &ReportedOutcome) -> bool {
-    let requests_max = if job.is_critical() { CRITICAL_REQUESTS_MAX } else { REQUESTS_MAX };
-    !report.is_vote() && report.attempt_count >= requests_max
+    poll(world, job, task).would_count(Voter::Provider(provider))
 }
 
 /// Returns a test of whether an agent that meets a task's demand could cast a vote that counts.
 ///
 /// Any agent will do while the task has no votes.
-fn can_verify(world: &World, job: JobId, task: ShardIndex) -> impl Fn(AgentId) -> bool {
-    let reports = &world.scheduler.history(job, task).reports;
-    let vote_groups = vote_groups(world, job, task);
+fn can_verify(world: &World, id: JobId, task: ShardIndex) -> impl Fn(AgentId) -> bool {
+    let job = &world.jobs[id];
+    let reports = &world.scheduler.history(id, task).reports;
+    let poll = poll(world, id, task);
     move |agent| {
         let has_had_its_say =
-            reports.of(agent).is_some_and(|report| report.is_vote() || has_given_up(&world.jobs[job], report));
-        let voter = Voter::of(world, &world.jobs[job], agent);
-        vote_groups.is_empty() || !has_had_its_say && would_count(world, job, &vote_groups, voter)
+            reports.of(agent).is_some_and(|report| report.is_vote() || report.has_given_up(job.is_critical()));
+        poll.is_empty() || !has_had_its_say && poll.would_count(voter_of(world, job, agent))
     }
 }
 
@@ -157,28 +140,25 @@ pub fn available(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<It
     })
 }
 
-pub(super) fn cpu_class(world: &World, agent: AgentId) -> &str {
-    &world.agents[agent].capabilities.cpu_class
-}
-
-/// Returns the CPU classes to which a verified task is confined, because results may differ between classes. An empty
+/// Returns the classes to which a verified task is confined, because results may differ between classes. An empty
 /// list means that any class will do.
 ///
 /// The task stays in the class of its leading success or, until it has one, in the classes with enough agents to
 /// confirm a result. A class without a verifier is left out, so that a rare class cannot avoid a check.
-fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<&'w str> {
+fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<Class<'w>> {
     let job = &world.jobs[id];
     let fleet = world.scheduler.fleet();
-    let known = BTreeSet::from_iter(fleet.classes().map(|class| class.cpu_class.as_str()));
+    let known =
+        BTreeSet::from_iter(fleet.classes().map(|class| class_with(job, &class.cpu_class, class.gpu.as_deref())));
     if known.len() < 2 {
         return Vec::new();
     }
     let mut classes = Vec::new();
-    if let Some(success) = vote_groups(world, id, task).iter().map(|group| group[0]).find(|vote| vote.is_success()) {
-        classes.push(cpu_class(world, success.agent()));
+    if let Some(success) = poll(world, id, task).votes().find(|vote| vote.has_succeeded) {
+        classes.push(success.class);
     } else {
         for class in known {
-            let alike = world.agents.connected().filter(|agent| cpu_class(world, *agent) == class);
+            let alike = world.agents.connected().filter(|agent| class_of(world, job, *agent) == class);
             let able = alike.filter(|agent| world.agents[*agent].accepts_work() && fleet.meets(*agent, demand));
             if has_quorum(world, job, able) {
                 classes.push(class);
@@ -189,36 +169,9 @@ fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), deman
     // An agent that has been asked repeatedly without delivering must not keep the task confined to its class.
     let is_able = |agent| reports.of(agent).is_none_or(|report| report.attempt_count < REQUESTS_MAX);
     classes.retain(|class| {
-        available(world, id, task).any(|(agent, _)| cpu_class(world, agent) == *class && is_able(agent))
+        available(world, id, task).any(|(agent, _)| class_of(world, job, agent) == *class && is_able(agent))
     });
     classes
-}
-
-/// How much an agent's failure would say about a task, best first. Broken agents are always free, so they would
-/// otherwise confirm each other's failures.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-enum Health {
-    #[default]
-    Working,
-    /// The agent is running its first tasks of the job, or has nothing to do.
-    Untested,
-    Unknown,
-    Contradicted,
-}
-
-impl Health {
-    /// Rates an agent by its track record in a job.
-    fn of(world: &World, job: JobId, agent: AgentId) -> Health {
-        let records = world.scheduler.track_records();
-        let grants = world.scheduler.leases().of(agent);
-        match records.get(job, agent) {
-            // With a margin of 0, no allowance is made for chance. Excluding an agent takes more evidence than this.
-            Some(_) if records.stands_out(job, agent, 0) => Health::Contradicted,
-            Some(record) if record.success_count > 0 && record.failures_in_row < 2 => Health::Working,
-            None if grants.is_empty() || grants.iter().any(|grant| grant.job == job) => Health::Untested,
-            _ => Health::Unknown,
-        }
-    }
 }
 
 /// Orders the verifiers of a task, best first.
@@ -234,9 +187,11 @@ impl Rank {
     fn of(world: &World, (id, task): (JobId, ShardIndex), agent: AgentId) -> Rank {
         let history = world.scheduler.history(id, task);
         let reports = &history.reports;
-        let voter_of = |agent| Voter::of(world, &world.jobs[id], agent);
+        let voter_of = |agent| voter_of(world, &world.jobs[id], agent);
+        let grants = world.scheduler.leases().of(agent);
+        let is_elsewhere = !grants.is_empty() && grants.iter().all(|grant| grant.job != id);
         // An agent's health matters only if there is a failure to check.
-        let health = match Health::of(world, id, agent) {
+        let health = match world.scheduler.track_records().health(id, agent, is_elsewhere) {
             _ if reports.iter().all(ReportedOutcome::is_success) => Health::Working,
             // Nothing is lost if another attempt ends without a result, so the task need not wait for a busy agent.
             Health::Untested if reports.iter().all(|report| report.kind == OutcomeKind::NoResult) => Health::Working,
@@ -253,15 +208,17 @@ impl Rank {
 }
 
 /// Returns a function that finds the objection, if any, to giving a task to an agent that meets its demand.
+/// `wake_at` is told when an objection may lapse.
 pub fn objections(
     world: &World,
     (id, task): (JobId, ShardIndex),
     demand: &Demand,
+    wake_at: impl Fn(Timestamp),
 ) -> impl Fn(AgentId) -> Option<Objection> {
     let history = world.scheduler.history(id, task);
     let is_verified = world.jobs[id].task_verification().is_some();
     let classes = if is_verified { required_classes(world, (id, task), demand) } else { Vec::new() };
-    let has_class = move |agent| classes.is_empty() || classes.contains(&cpu_class(world, agent));
+    let has_class = move |agent| classes.is_empty() || classes.contains(&class_of(world, &world.jobs[id], agent));
     let can_verify = can_verify(world, id, task);
     // Finding the best rank takes a search of the agents, so it is done only if it is needed. Lower is better.
     let best_rank = LazyCell::new({
@@ -276,26 +233,43 @@ pub fn objections(
         let rank = Rank::of(world, (id, task), agent);
         rank != Rank::default() && best_rank.is_some_and(|best| best < rank)
     };
-    // An agent with too many reports that await a verdict gets no new tasks, unless the job is unverified and has no
-    // other agent.
-    let is_at_limit = move |agent| {
-        let limit = UNSETTLED_PER_CPU_MAX * world.scheduler.fleet()[agent].capacity.cpus as usize;
-        world.scheduler.track_records().unsettled(id, agent).len() >= limit
-            && (is_verified || candidates(world, id, task).any(|other| other != agent))
-    };
     move |agent| {
         // Ranks matter only after a task's first attempt. The limit on unsettled reports applies only to tasks without
         // reports, so an agent at the limit can still check the tasks of others.
         if !can_verify(agent) {
             Some(Objection::NotIndependent)
         } else if !has_class(agent) {
-            Some(Objection::OtherCpuClass)
+            Some(Objection::OtherClass)
         } else if history.last_attempt > 0 && is_outranked(agent) {
             Some(Objection::Failures)
-        } else if history.reports.iter().next().is_none() && is_at_limit(agent) {
-            Some(Objection::Unsettled)
+        } else if history.reports.iter().next().is_none() {
+            objection_to_backlog(world, (id, task), agent, &wake_at)
         } else {
             None
         }
     }
+}
+
+/// Returns the objection to giving a new task to an agent that has too many reports which await a verdict.
+fn objection_to_backlog(
+    world: &World,
+    (id, task): (JobId, ShardIndex),
+    agent: AgentId,
+    wake_at: impl Fn(Timestamp),
+) -> Option<Objection> {
+    let records = world.scheduler.track_records();
+    if !records.is_backlogged(id, agent, world.scheduler.fleet()[agent].capacity.cpus) {
+        return None;
+    }
+    // A verified job cannot deliver any result before its checks are done, so it does not run ahead of them.
+    if world.jobs[id].task_verification().is_some() {
+        return Some(Objection::Unsettled);
+    }
+    candidates(world, id, task).find(|other| *other != agent)?;
+    let Some(until) = records.end_of_delay(id, agent) else { return Some(Objection::Unsettled) };
+    if until <= world.at {
+        return None;
+    }
+    wake_at(until);
+    Some(Objection::Failing { agent, until, is_compared: false })
 }

@@ -51,7 +51,7 @@ pub use path::{PATH_BYTES_MAX, check_path, collision, resolve_link};
 pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
-pub use spec::{Axis, BATCH_LAUNCHER, Spec};
+pub use spec::{Axis, BATCH_LAUNCHER, BATCH_SCRIPT, Spec};
 pub use stored::check_stored;
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_input::{TaskInput, TaskPath};
@@ -298,8 +298,13 @@ impl TaskAdapter for Command {
     }
 
     fn program(&self, spec: &[u8]) -> ProgramId {
-        // The manifest is left out, because it changes with the parameters' files and with every modification time.
-        contents::program_id(KIND, &parse_checked::<Spec>(spec).argv)
+        let spec = parse_checked::<Spec>(spec);
+        match spec.env.get(BATCH_SCRIPT) {
+            // Slurm users submit one script many times with different arguments, and those jobs can be compared.
+            Some(script) if spec.options.in_place.is_some() => contents::program_id(KIND, script),
+            // The manifest is left out, because it changes with the parameters' files and with every modification time.
+            _ => contents::program_id(KIND, &spec.argv),
+        }
     }
 
     fn product(&self, policy: &TaskPolicy, task: ShardIndex, result: &Arc<[u8]>) -> Product {

@@ -14,6 +14,8 @@ use serde_json::Value;
 
 /// The environment variable that has the launcher of a batch script.
 pub const BATCH_LAUNCHER: &str = "SBATCH_LAUNCH";
+/// The environment variable that has the text of a batch script.
+pub const BATCH_SCRIPT: &str = "SBATCH_SCRIPT";
 
 /// What to run, and for which parameters. `hub/docs/reference/jobs.md` describes the fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

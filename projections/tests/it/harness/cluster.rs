@@ -76,7 +76,15 @@ impl Cluster {
     pub fn report(&mut self, agent: AgentId, code: FailureCode) {
         let LeaseId { job, shard, attempt } = self.hub.leases(agent)[0];
         let epoch = self.hub.epoch(agent);
-        self.commit(ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code });
+        self.commit(ShardReportedFailed {
+            job,
+            agent,
+            epoch,
+            attempt,
+            shards: Runs::one(shard),
+            code,
+            never_started: false,
+        });
     }
 
     pub fn leave(&mut self, agent: AgentId) {

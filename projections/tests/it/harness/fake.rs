@@ -3,11 +3,13 @@
 use core::ops::Range;
 use forge_event::{Digest, DurationMs, FailureCode, ProgramId, ShardIndex};
 use forge_projections::Adapters;
+use forge_projections::adapter::UserFolder;
 use forge_projections::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Column, Consent, Estimate, ExecutionModel, ExecutionPolicy, Fault,
     JobProgress, Metering, Plan, PlanHints, Product, Reducer, Reliance, Reproducibility, ShardCosts, SpecFault,
     TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskVerdict, UploadLimit,
 };
+use forge_projections::genesis::ADMIN;
 use std::sync::Arc;
 
 #[derive(Debug)]
@@ -27,7 +29,7 @@ pub static TASKS: Fake = Fake { version: 5 };
 
 /// The options of a job with tasks, in canonical order. `limit` is in seconds, 60 by default, and the last three are 0
 /// or 1.
-pub const TASK_OPTIONS: [&str; 10] = [
+pub const TASK_OPTIONS: [&str; 11] = [
     "limit",
     "retries",
     "max_failures",
@@ -37,6 +39,7 @@ pub const TASK_OPTIONS: [&str; 10] = [
     "network",
     "speculate",
     "secret",
+    "in_place",
     "mixed",
 ];
 
@@ -130,7 +133,7 @@ impl Adapter for Fake {
                     network: spec["network"] == 1,
                     secrets: if spec["secret"] == 1 { vec!["TOKEN".into()] } else { Vec::new() },
                     volumes: Vec::new(),
-                    in_place: None,
+                    in_place: (spec["in_place"] == 1).then(|| UserFolder { user: ADMIN, path: "/users/ada".into() }),
                 },
                 metering: Metering {
                     time_limit: DurationMs(spec["limit"].as_u64().unwrap_or(60) * 1000),

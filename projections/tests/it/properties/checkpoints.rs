@@ -90,7 +90,10 @@ fn checkpoint_of_failed_attempt_is_discarded() {
     let epoch = hub.epoch(first);
     let code = FailureCode::Crashed;
     let shards = Runs::one(0);
-    hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
+    hub.batch(vec![
+        ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code, never_started: false }.into(),
+    ])
+    .unwrap();
     assert_eq!(hub.leader.world.aggregation.partial_shards().cells_done(job, 0), 0);
     assert_eq!(hub.leader.world.aggregation.partial_shards().get(job, 0), None);
 }

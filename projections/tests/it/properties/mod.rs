@@ -179,7 +179,18 @@ impl Driver {
                 let agent = pick(&self.agents, agent).unwrap();
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
                 let code = if count_max == 2 { FailureCode::NotStartedInTime } else { FailureCode::Crashed };
-                vec![ShardReportedFailed { job, agent, epoch: epoch(self, agent), attempt, shards, code }.into()]
+                vec![
+                    ShardReportedFailed {
+                        job,
+                        agent,
+                        epoch: epoch(self, agent),
+                        attempt,
+                        shards,
+                        code,
+                        never_started: false,
+                    }
+                    .into(),
+                ]
             }
             Action::Checkpoint { agent, cells, bad } => {
                 let agent = pick(&self.agents, agent).unwrap();

@@ -79,7 +79,8 @@ fn failed_shard_still_counts_against_the_quota() {
     let epoch = hub.epoch(agent);
     let code = FailureCode::Crashed;
     let shards = Runs::span(0, 1);
-    hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code }.into()]).unwrap();
+    hub.batch(vec![ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code, never_started: false }.into()])
+        .unwrap();
     assert!(hub.leases(agent).is_empty(), "no other shard should start while both are backing off");
     hub.advance(10_000, |_| {});
     let retries: Vec<(ShardIndex, AttemptNumber)> = hub.leases(agent).iter().map(|l| (l.shard, l.attempt)).collect();

@@ -111,7 +111,7 @@ impl Fixture {
                 if (STAGE_SHARDS..self.impossible_below).contains(&shard.into()) && shard % 3 > 0 {
                     let epoch = self.hub.epoch(agent);
                     let code = FailureCode::BadInput;
-                    ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into()
+                    ShardReportedFailed { job, agent, epoch, attempt, shards, code, never_started: false }.into()
                 } else {
                     self.hub.received(agent, job, attempt, shards, self.result(agent, shard))
                 }

@@ -95,7 +95,16 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
         let shards = Runs::ascending(hub.leases(agent).iter().map(|lease| lease.shard));
         assert_eq!(shards.count(), 4096);
         hub.batch(vec![
-            ShardReportedFailed { job, agent, epoch, attempt: 1, shards, code: FailureCode::Killed }.into(),
+            ShardReportedFailed {
+                job,
+                agent,
+                epoch,
+                attempt: 1,
+                shards,
+                code: FailureCode::Killed,
+                never_started: false,
+            }
+            .into(),
         ])
         .unwrap();
     }

@@ -103,7 +103,8 @@ proptest! {
                 1 => {
                     let epoch = hub.epoch(agent);
                     let code = FailureCode::NotStartedInTime;
-                    let failed = ShardReportedFailed { job, agent, epoch, attempt, shards: Runs::one(shard), code };
+                    let shards = Runs::one(shard);
+let failed = ShardReportedFailed { job, agent, epoch, attempt, shards, code, never_started: false };
                     hub.batch(vec![failed.into()]).unwrap();
                 }
                 _ => {

@@ -8,11 +8,13 @@ use forge_event::{
     CreditIssued, CreditRevoked, Dependency, Diagnostic, Digest, DurationMs, EffectFailed, EffectFailure,
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
     JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
-    PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
-    RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed, TasksAdded,
-    TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
+    PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProcessId, ProjectChanged, ProjectConsentSet, ProjectId,
+    ProviderId, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed,
+    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, UserConsentSet, VerificationChanged,
+    VerificationSetting, Verify,
 };
 use forge_projections::adapter::TaskVerdict;
+use forge_projections::genesis::ADMIN;
 use forge_projections::leader_started;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
@@ -128,6 +130,10 @@ impl Runner {
                     "issue" => self.hub.api_fact(CreditIssued { project, amount, reference }),
                     _ => self.hub.api_fact(CreditRevoked { project, amount, reference }),
                 }
+            }
+            ["trust", provider] => {
+                let provider = self.providers[provider];
+                self.hub.api_fact(UserConsentSet { user: ADMIN, provider, is_allowed: true })
             }
             [project, verb @ ("allows" | "disallows"), provider] => {
                 let project = self.projects[project];
@@ -312,7 +318,8 @@ impl Runner {
             ["fails", what] => {
                 let (job, shards) = shards(what);
                 let code = failure_code(command.text("code"));
-                ShardReportedFailed { job: self.jobs[job], agent, epoch, attempt, shards, code }.into()
+                let never_started = command.number("unstarted", 0) == 1;
+                ShardReportedFailed { job: self.jobs[job], agent, epoch, attempt, shards, code, never_started }.into()
             }
             _ => panic!("unknown agent command: {}", command.words.join(" ")),
         }
@@ -322,6 +329,7 @@ impl Runner {
         let default = Hub::capabilities();
         let id_or_name = |name: String| self.projects.get(&name).map_or(name, ToString::to_string);
         let capabilities = Capabilities {
+            host: command.text("host").unwrap_or_default(),
             cpu_class: command.text("cpu").unwrap_or(default.cpu_class),
             gpu: command.text("gpu"),
             memory_bytes: command.number("memory_gib", default.memory_bytes >> 30) << 30,
@@ -334,7 +342,11 @@ impl Runner {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),
                 unconfined: false,
-                volumes: Vec::new(),
+                volumes: command
+                    .list("shares_with")
+                    .into_iter()
+                    .map(|project| (id_or_name(project), "/users".into()))
+                    .collect(),
                 secrets: command
                     .list("secret_for")
                     .into_iter()
@@ -350,6 +362,7 @@ impl Runner {
                 |name| command.options.get(name).map(|text| self.leases(text, command.number("attempt", 1) as u16));
             e.crashed = leases("crashed").unwrap_or_default();
             e.held = leases("held").unwrap_or_default();
+            e.process = command.options.get("process").map(|number| ProcessId(number.parse().unwrap()));
         }
         fact
     }

@@ -78,7 +78,7 @@ impl EmulatedHost {
             attempt.task = Some(self.tasks.spawn(async move {
                 if let Err(error) = transfers.fetch(program, input, &access).await {
                     let detail = error.to_string();
-                    return (lease, AttemptOutcome::Failed { code: FailureCode::BlobUnreachable, detail });
+                    return (lease, AttemptOutcome::unstarted(FailureCode::BlobUnreachable, detail));
                 }
                 if started.get_or_init(|| Some(Instant::now())).is_none() {
                     return (lease, handed_back());
@@ -103,7 +103,7 @@ impl EmulatedHost {
 }
 
 fn handed_back() -> AttemptOutcome {
-    AttemptOutcome::Failed { code: FailureCode::NotStartedInTime, detail: String::new() }
+    AttemptOutcome::unstarted(FailureCode::NotStartedInTime, "")
 }
 
 impl Host for EmulatedHost {

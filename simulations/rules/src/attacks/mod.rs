@@ -291,7 +291,9 @@ impl Simulation {
                 Response::Failed => {
                     let shards = Runs::one(shard);
                     let code = FailureCode::Crashed;
-                    facts.push(ShardReportedFailed { job, agent, epoch, attempt, shards, code }.into());
+                    facts.push(
+                        ShardReportedFailed { job, agent, epoch, attempt, shards, code, never_started: false }.into(),
+                    );
                 }
                 Response::Leaves => {
                     facts.push(AgentLost { agent, epoch, reason: LostReason::Disconnected }.into());

@@ -1,4 +1,4 @@
-//! Runs one job of the fleet matrix, and compares its rows with what its program does on a sound machine.
+//! Runs the jobs of the fleet matrix, and compares their rows with what their program does on a sound machine.
 
 use super::machine::{Machine, RIGHT_FIELDS};
 use super::{Case, Mode, Onset, Run};
@@ -6,8 +6,8 @@ use crate::rng::SimRng;
 use crate::setup;
 use forge_adapters::Registry;
 use forge_event::{
-    AgentClaimed, AgentId, DurationMs, Event, JobId, LeaseExpired, LeaseId, LeaseRevoked, ProjectConsentSet,
-    ShardIndex, Timestamp, UserConsentSet,
+    AgentClaimed, AgentId, DurationMs, Event, JobId, JobSubmitted, LeaseExpired, LeaseId, LeaseRevoked,
+    ProjectConsentSet, ProviderId, ShardIndex, Timestamp, UserConsentSet,
 };
 use forge_memory_hub::MemoryHub;
 use forge_memory_hub::facts::submission;
@@ -27,56 +27,90 @@ const ATTEMPTS_PER_TASK_MAX: u64 = 100;
 const REPLAYED_TASKS_MAX: u64 = 100;
 /// Whatever happens within one of this many parts of a task's duration shares an event batch.
 const BATCHES_PER_TASK_MAX: u64 = 20;
+/// However long the tasks are, a batch covers at most this many milliseconds.
+const BATCH_MS_MAX: u64 = 1_000;
 
-struct Fleet {
+pub(super) struct Fleet {
     case: Case,
-    hub: MemoryHub,
-    job: JobId,
-    machines: BTreeMap<AgentId, Machine>,
+    pub hub: MemoryHub,
+    pub providers: Vec<ProviderId>,
+    pub machines: BTreeMap<AgentId, Machine>,
     set_aside: BTreeSet<AgentId>,
     /// The latest row of each task.
-    rows: BTreeMap<ShardIndex, TaskRow>,
+    pub rows: BTreeMap<(JobId, ShardIndex), TaskRow>,
     run: Run,
 }
 
 /// Runs a case, and passes each event to `observe` with the time since the job's submission.
-pub(super) fn run(case: Case, mut observe: impl FnMut(DurationMs, &Event)) -> Run {
-    let mut hub = setup::hub(case.seed, &Registry);
-    let machines = enrol(&mut hub, case);
-    let job = submit(&mut hub, case);
-    let submitted = hub.world.at;
-    let mut fleet =
-        Fleet { case, hub, job, machines, set_aside: BTreeSet::new(), rows: BTreeMap::new(), run: Run::default() };
-    let mut now = submitted;
-    let mut last_busy = now;
-    loop {
-        fleet.hub.run_effect(job);
-        for batch in fleet.hub.take_batches() {
-            for (_, event) in batch.events() {
-                observe(now.since(submitted), event);
-                fleet.receive(event);
-            }
-        }
-        let is_endless = fleet.attempt_count() > ATTEMPTS_PER_TASK_MAX * case.task_count;
-        let Some(next) = fleet.next_time(now) else { break };
-        if fleet.hub.world.jobs[job].in_flight_count > 0 {
-            last_busy = next;
-        }
-        if fleet.hub.world.jobs[job].ended.is_some() || next.since(last_busy) > IDLE_TIME_MAX || is_endless {
-            break;
-        }
-        now = next;
-        fleet.step(now);
-    }
+pub(super) fn run(case: Case, observe: impl FnMut(DurationMs, &Event)) -> Run {
+    let mut fleet = Fleet::empty(case);
+    fleet.machines = enrol(&mut fleet.hub, &fleet.providers, case);
+    let job = fleet.submit(submission_of(case, "sim"));
+    let duration = fleet.run_until_ended(&[job], observe);
     if case.task_count <= REPLAYED_TASKS_MAX {
         fleet.hub.replay();
     }
-    fleet.assess_job();
-    fleet.assess_machines();
-    Run { duration: now.since(submitted), ..fleet.run }
+    fleet.assess_job(job);
+    fleet.assess_machines(job);
+    Run { duration, ..fleet.run }
 }
 
 impl Fleet {
+    /// Returns a hub whose project allows the case's providers, which have no machines yet.
+    pub fn empty(case: Case) -> Fleet {
+        let mut hub = setup::hub(case.seed, &Registry);
+        let providers =
+            Vec::from_iter((0..case.provider_count).map(|number| hub.provider(&format!("provider-{number}"))));
+        for &provider in &providers {
+            hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
+        }
+        if case.mode == Mode::InPlace {
+            hub.request(UserConsentSet { user: ADMIN, provider: providers[0], is_allowed: true }.into());
+        }
+        let (machines, set_aside, rows) = Default::default();
+        Fleet { case, hub, providers, machines, set_aside, rows, run: Run::default() }
+    }
+
+    pub fn submit(&mut self, job: JobSubmitted) -> JobId {
+        JobId::from_event(self.hub.request(job.into()))
+    }
+
+    /// Lets the machines work until these jobs have ended or stalled, and returns how long that has taken.
+    pub fn run_until_ended(&mut self, jobs: &[JobId], mut observe: impl FnMut(DurationMs, &Event)) -> DurationMs {
+        let started = self.hub.world.at;
+        let attempts_max = self.attempt_count() + ATTEMPTS_PER_TASK_MAX * self.case.task_count * jobs.len() as u64;
+        let mut open = jobs.to_vec();
+        let mut now = started;
+        let mut last_busy = now;
+        loop {
+            for job in &open {
+                self.hub.run_effect(*job);
+            }
+            for batch in self.hub.take_batches() {
+                for (_, event) in batch.events() {
+                    observe(now.since(started), event);
+                    self.receive(event);
+                }
+            }
+            let Some(next) = self.next_time(now) else { break };
+            if self.hub.world.jobs.iter().any(|(_, job)| job.in_flight_count > 0) {
+                last_busy = next;
+            }
+            open.retain(|job| self.hub.world.jobs[*job].ended.is_none());
+            if open.is_empty() || next.since(last_busy) > IDLE_TIME_MAX || self.attempt_count() > attempts_max {
+                break;
+            }
+            now = next;
+            self.step(now);
+        }
+        now.since(started)
+    }
+
+    /// Returns the number of a job's successes whose fields are wrong.
+    pub fn false_success_count(&self, job: JobId) -> u64 {
+        self.rows.values().filter(|row| row.job == job && row.has_succeeded && !has_right_fields(row)).count() as u64
+    }
+
     fn attempt_count(&self) -> u64 {
         self.machines.values().map(|machine| machine.attempt_count).sum()
     }
@@ -85,7 +119,8 @@ impl Fleet {
     fn next_time(&self, now: Timestamp) -> Option<Timestamp> {
         let of_machines = self.machines.values().filter_map(|machine| machine.wakes_at);
         let due = of_machines.chain(self.hub.next_decision_time()).min()?;
-        Some(Timestamp(due.0.max(now.0 + 1).next_multiple_of(self.case.task_ms / BATCHES_PER_TASK_MAX)))
+        let batch_ms = (self.case.task_ms / BATCHES_PER_TASK_MAX).min(BATCH_MS_MAX);
+        Some(Timestamp(due.0.max(now.0 + 1).next_multiple_of(batch_ms)))
     }
 
     fn step(&mut self, now: Timestamp) {
@@ -105,7 +140,7 @@ impl Fleet {
         self.hub.step(now, facts);
         for change in self.hub.world.retired_changes() {
             if let RetiredChange::AddRows(rows) = change {
-                self.rows.extend(rows.iter().map(|row| (row.task, row.clone())));
+                self.rows.extend(rows.iter().map(|row| ((row.job, row.task), row.clone())));
             }
         }
     }
@@ -138,16 +173,16 @@ impl Fleet {
         }
     }
 
-    fn assess_job(&mut self) {
-        let job = &self.hub.world.jobs[self.job];
-        let why = Explainer(&self.hub.world).waiting(self.job, job, &mut Supplies::default());
+    fn assess_job(&mut self, id: JobId) {
+        let job = &self.hub.world.jobs[id];
+        let why = Explainer(&self.hub.world).waiting(id, job, &mut Supplies::default());
         // These reasons cannot be true while the whole fleet is idle.
         let is_explained = why.is_some_and(|why| !matches!(why.code, Reason::NextInLine | Reason::NoFreeCpu));
         self.run.has_ended = job.ended.is_some();
         self.run.has_waiting_reason = is_explained && job.in_flight_count == 0;
 
         for task in 0..self.case.task_count as ShardIndex {
-            let Some(row) = self.rows.get(&task).filter(|row| job.shows(row)) else {
+            let Some(row) = self.rows.get(&(id, task)).filter(|row| job.shows(row)) else {
                 self.run.lost_count += 1;
                 continue;
             };
@@ -161,7 +196,7 @@ impl Fleet {
         }
     }
 
-    fn assess_machines(&mut self) {
+    fn assess_machines(&mut self, id: JobId) {
         let world = &self.hub.world;
         let mut sound_providers = BTreeSet::new();
         for (&agent, machine) in &self.machines {
@@ -170,7 +205,7 @@ impl Fleet {
             if !machine.is_broken {
                 sound_providers.insert(world.agents[agent].provider);
                 let is_blamed = self.set_aside.contains(&agent)
-                    || world.jobs[self.job].has_outvoted(agent)
+                    || world.jobs[id].has_outvoted(agent)
                     || world.scheduler.fleet().outvoted_in(PROJECT, agent).is_some();
                 self.run.blamed_sound_count += u64::from(is_blamed);
             }
@@ -187,11 +222,7 @@ fn has_right_fields(row: &TaskRow) -> bool {
 }
 
 /// Spreads the machines evenly over the providers, and chooses the broken ones at random.
-fn enrol(hub: &mut MemoryHub, case: Case) -> BTreeMap<AgentId, Machine> {
-    let providers = Vec::from_iter((0..case.provider_count).map(|number| hub.provider(&format!("provider-{number}"))));
-    for &provider in &providers {
-        hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
-    }
+fn enrol(hub: &mut MemoryHub, providers: &[ProviderId], case: Case) -> BTreeMap<AgentId, Machine> {
     let mut rng = SimRng::of(case.seed, &case.to_string());
     let mut broken_left = case.broken_count;
     let mut machines = BTreeMap::new();
@@ -208,7 +239,6 @@ fn enrol(hub: &mut MemoryHub, case: Case) -> BTreeMap<AgentId, Machine> {
     }
     if case.mode == Mode::InPlace {
         // The user trusts one provider, and claims the other's machines, except for an impostor with the same offer.
-        hub.request(UserConsentSet { user: ADMIN, provider: providers[0], is_allowed: true }.into());
         for &agent in machines.keys() {
             if hub.world.agents[agent].provider != providers[0] {
                 hub.request(AgentClaimed { agent, user: ADMIN }.into());
@@ -220,10 +250,11 @@ fn enrol(hub: &mut MemoryHub, case: Case) -> BTreeMap<AgentId, Machine> {
     machines
 }
 
-fn submit(hub: &mut MemoryHub, case: Case) -> JobId {
+/// Returns the job of a case, with `program` as its command line.
+pub(super) fn submission_of(case: Case, program: &str) -> JobSubmitted {
     let adapter = Registry.newest(command::KIND).expect("commands are built in");
     let mut spec = json!({
-        "argv": ["sim"],
+        "argv": [program],
         "each": [{"name": "n", "from": 1, "to": case.task_count}],
         "seed": 1,
         "retries": 0,
@@ -240,5 +271,5 @@ fn submit(hub: &mut MemoryHub, case: Case) -> JobId {
     let mut job = submission(command::KIND, adapter.version(), spec, Some(case.mode.verify()));
     job.requirements.memory_bytes = 1 << 30;
     job.allow_wait = true;
-    JobId::from_event(hub.request(job.into()))
+    job
 }

@@ -38,6 +38,11 @@ pub(super) struct Machine {
     case: Case,
     rng: SimRng,
     pub is_broken: bool,
+    pub host: String,
+    /// The model of the machine's GPU, on which its results then depend.
+    pub gpu: Option<&'static str>,
+    /// How long the machine's first task takes, if not as long as its case says.
+    pub first_task_time: Option<DurationMs>,
     /// The number of the machine's session, or 0 until it has joined.
     pub epoch: Epoch,
     pub attempt_count: u64,
@@ -58,6 +63,9 @@ impl Machine {
             case,
             rng,
             is_broken,
+            host: id.to_string(),
+            gpu: None,
+            first_task_time: None,
             epoch: 0,
             attempt_count: 0,
             broken_attempt_count: 0,
@@ -71,6 +79,8 @@ impl Machine {
     /// Starts a session, and reports any tasks that were running as lost in a crash.
     pub fn join(&mut self) -> Fact {
         let mut capabilities = Capabilities {
+            host: self.host.clone(),
+            gpu: self.gpu.map(String::from),
             memory_bytes: 64 << 30,
             disk_bytes: 1 << 40,
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
@@ -106,10 +116,12 @@ impl Machine {
         while self.running.len() < self.case.cpus as usize && !self.waiting.is_empty() {
             let (lease, _) = self.waiting.remove(0);
             let ending = self.next_ending(lease);
-            let ends = now.after(self.duration_of(ending));
+            let duration = self.first_task_time.take().unwrap_or_else(|| self.duration_of(ending));
+            let ends = now.after(duration);
             self.running.insert(lease, Attempt { started: now, ends, ending });
             self.attempt_count += 1;
-            if !matches!(ending, Ending::Broken(Breakage::CannotStart | Breakage::Shortage | Breakage::HandBack)) {
+            use Breakage::{CannotBuild, CannotStart, HandBack, Shortage};
+            if !matches!(ending, Ending::Broken(CannotStart | CannotBuild | Shortage | HandBack)) {
                 self.started.push(lease.shard);
             }
             self.broken_attempt_count += u64::from(matches!(ending, Ending::Broken(_)));
@@ -181,7 +193,10 @@ impl Machine {
             facts::received(session, (lease.job, lease.attempt), &[(lease.shard, result.encode())])
         };
         let breakage = match attempt.ending {
-            Ending::Success => return Some(received(Outcome::Exited(0), Some(RIGHT_FIELDS)).into()),
+            Ending::Success => {
+                let fields = self.gpu.map_or(RIGHT_FIELDS.into(), |model| format!(r#"{{"x":"{model}"}}"#));
+                return Some(received(Outcome::Exited(0), Some(&fields)).into());
+            }
             Ending::Failure => return Some(received(Outcome::Exited(1), None).into()),
             Ending::Broken(breakage) => breakage,
         };
@@ -206,7 +221,18 @@ impl Machine {
     }
 
     fn failed(&self, LeaseId { job, shard, attempt }: LeaseId, code: FailureCode) -> Fact {
-        ShardReportedFailed { job, agent: self.id, epoch: self.epoch, attempt, shards: Runs::one(shard), code }.into()
+        // Every code that this machine reports arises before the program starts.
+        let never_started = true;
+        ShardReportedFailed {
+            job,
+            agent: self.id,
+            epoch: self.epoch,
+            attempt,
+            shards: Runs::one(shard),
+            code,
+            never_started,
+        }
+        .into()
     }
 
     /// Returns the facts that follow from a progress report: a renewal, and the phases of long attempts.

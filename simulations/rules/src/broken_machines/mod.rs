@@ -5,9 +5,11 @@ mod cover;
 mod fleet;
 mod machine;
 mod report;
+mod scenarios;
 
 pub use bounds::Run;
 pub use report::print_report;
+pub use scenarios::{Measure, scenarios};
 
 use crate::rng::SimRng;
 use forge_event::{ShardIndex, Verify};

@@ -1,6 +1,6 @@
 //! A sample of the fleet matrix. `forge-rule-simulations broken-machines` runs all of it.
 
-use forge_rule_simulations::broken_machines::{Case, Mode};
+use forge_rule_simulations::broken_machines::{Case, Mode, scenarios};
 use std::collections::BTreeSet;
 
 fn values_of(case: &Case) -> [u64; 7] {
@@ -42,4 +42,10 @@ fn tasks_in_place_start_once_and_no_machine_drains_their_queue() {
         println!("{case}: {} lost", run.lost_count);
         assert_eq!(case.violation(&run), None, "{case}: {run:?}");
     }
+}
+
+#[test]
+fn judgements_that_span_jobs_are_fair() {
+    let measures = scenarios(1);
+    assert!(measures.iter().all(|measure| measure.value <= measure.max), "{measures:#?}");
 }

@@ -277,7 +277,7 @@ impl Executor for Commands {
         attempt_of(host)?.set_may_checkpoint(can_checkpoint);
         let mut capture =
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
-        attempt_of(capture.host)?.set_unrepeatable(options.in_place.is_some());
+        attempt_of(capture.host)?.record_launch(options);
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
         workspace.find_changes()?;
@@ -286,7 +286,7 @@ impl Executor for Commands {
         // name fails every task of a job, and should not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
         if is_untouched {
-            attempt_of(host)?.set_unrepeatable(false);
+            attempt_of(host)?.revert_launch();
         }
         let isolation = workspace.isolation();
         let mut found_outputs = Vec::new();

@@ -318,7 +318,7 @@ impl<'a> Batch<'a> {
         };
         let request = serde_json::to_vec(&request).expect("a request is JSON");
         attempt_of(self.capture.host)?.commit_to_start()?;
-        attempt_of(self.capture.host)?.set_unrepeatable(self.spec.options.in_place.is_some());
+        attempt_of(self.capture.host)?.record_launch(&self.spec.options);
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
 
         let start = Instant::now();

@@ -186,7 +186,7 @@ fn cancelled_attempt_leaves_no_result() {
 fn failure_is_reported_until_it_is_recorded() {
     let mut agent = up();
     agent.handle_assign(lease(1), QUESTION);
-    agent.handle_finished(lease(1), AttemptOutcome::Failed { code: FailureCode::BadPayload, detail: "".into() });
+    agent.handle_finished(lease(1), AttemptOutcome::unstarted(FailureCode::BadPayload, ""));
     agent.handle_disconnected();
     assert_eq!(agent.hello(1, Capabilities::default()).held, [lease(1)]);
     agent.handle_welcome(&welcome(0, signing::START, vec![(lease(1), LeaseState::Live)]), Now(1)).expect("welcome");

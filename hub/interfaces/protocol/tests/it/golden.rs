@@ -1,11 +1,12 @@
 //! Compares one encoded frame per message with `golden/frames.txt`, and with the frozen transcripts in `fixtures/`.
 
 use forge_event::{
-    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, EventIndex, JobId, KeyId, LeaseId, Phase, ProjectId,
-    ProviderId, ResultOutcome, ResultRejection, RevokeReason, codec, digest,
+    AgentId, AttemptStatus, Capabilities, Digest, DurationMs, EventIndex, JobId, KeyId, LeaseId, Phase, ProcessId,
+    ProjectId, ProviderId, ResultOutcome, ResultRejection, RevokeReason, codec, digest,
 };
 use forge_protocol::log::{LogPart, LogRequest, Stream};
 use forge_protocol::message::{Secret, WorkerGroup};
+use forge_protocol::previous::PreviousHello;
 use forge_protocol::{
     AgentToHub, Assign, BlobAccess, BlobGrant, CancelReason, Checkpoint, EndReason, EnrolRejection, Enrolled, Greeting,
     Hello, HubAddress, HubToAgent, LeaseState, Signature, TaskSample, Token, TokenKind, Welcome, frame,
@@ -41,7 +42,7 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         release: "0.1.0".into(),
         features: Some(["command/9", "command.network"].into_iter().collect()),
     };
-    let hello = Hello {
+    let previous_hello = PreviousHello {
         agent: AgentId(37),
         cpus: 4,
         capabilities,
@@ -53,8 +54,10 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         epoch: Some(4),
         unacknowledged: vec![(LeaseId { shard: 18, ..lease() }, Digest([2; 32]))],
     };
+    let hello = Hello { process: Some(ProcessId(0x1234_5678)), ..previous_hello.clone().into() };
     vec![
-        ("hello", AgentToHub::Hello(hello)),
+        ("hello", AgentToHub::PreviousHello(previous_hello)),
+        ("hello_with_process", AgentToHub::Hello(hello)),
         ("signature", AgentToHub::SignResults(Signature { upto: 300, head: [3; 32], signature: [[4; 32], [5; 32]] })),
         (
             "report",
@@ -87,7 +90,11 @@ fn agent_to_hub() -> Vec<(&'static str, AgentToHub)> {
         ("enrol", AgentToHub::Enrol { secret: Secret([6; 32]) }),
         ("already_running", AgentToHub::AlreadyRunning),
         ("answer", AgentToHub::Answer { question: Digest([5; 32]), bytes: b"x".into(), attachment: b"log".into() }),
-        ("failed", AgentToHub::Failed { code: "bad_payload".into(), detail: "cut short".into() }),
+        ("failed", AgentToHub::PreviousFailed { code: "bad_payload".into(), detail: "cut short".into() }),
+        (
+            "failed_unstarted",
+            AgentToHub::Failed { code: "agent_disk".into(), detail: "read-only".into(), never_started: true },
+        ),
         (
             "checkpoint",
             AgentToHub::Checkpoint(Checkpoint {

@@ -117,7 +117,7 @@ impl<C: Connection> Session<'_, C> {
             StreamResult::Checked { lease, outcome: Err(fault), .. }
                 if fault.code == FailureCode::HubMemoryExceeded =>
             {
-                self.machine.handle_failed(lease, fault.code, fault.detail);
+                self.fail_with(lease, fault.code, fault.detail);
             }
             StreamResult::Checked { lease, outcome: Err(fault), .. } => self.fail(lease, fault.code),
             StreamResult::Packed { delivery, place: Ok(place) } => {
@@ -139,7 +139,7 @@ impl<C: Connection> Session<'_, C> {
 
     /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
-        match decode_response(bytes) {
+        match decode_response(bytes).map(|response| response.map(AgentToHub::into_current)) {
             Ok(Some(AgentToHub::Answer { question, bytes, attachment })) => {
                 // An answer to another question would make the whole log fail its audit.
                 let asked = self.hub.read(|world| world.question(lease, self.hub.adapters()));
@@ -149,10 +149,10 @@ impl<C: Connection> Session<'_, C> {
                 let attachment = if attachment.is_empty() { None } else { Some(Attachment::new(attachment)) };
                 self.handle_result(lease, question, bytes, attachment);
             }
-            Ok(Some(AgentToHub::Failed { code, detail })) => {
+            Ok(Some(AgentToHub::Failed { code, detail, never_started })) => {
                 let (code, log) = streams::clean_failure(&code, &detail);
                 tracing::debug!(agent = %self.agent, %lease, %code, log, "agent reported a failed shard");
-                self.machine.handle_failed(lease, code, log);
+                self.machine.handle_failed(lease, code, never_started, log);
             }
             // The agent gave up or was told to cancel, so the shard can be reassigned.
             Ok(None) => self.fail(lease, FailureCode::NoAnswer),
@@ -209,6 +209,12 @@ impl<C: Connection> Session<'_, C> {
 
     /// Fails an attempt because of an error detected by this node.
     fn fail(&mut self, lease: LeaseId, code: FailureCode) {
-        self.machine.handle_failed(lease, code, streams::explain_code(code).into());
+        self.fail_with(lease, code, streams::explain_code(code).into());
+    }
+
+    fn fail_with(&mut self, lease: LeaseId, code: FailureCode, detail: String) {
+        // Only the agent can know that a task has not started.
+        let never_started = false;
+        self.machine.handle_failed(lease, code, never_started, detail);
     }
 }

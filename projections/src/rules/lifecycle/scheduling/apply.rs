@@ -13,7 +13,7 @@ use crate::rules::base::jobs::advance;
 use crate::rules::base::leases::{Interruption, terms, withdrawal};
 use crate::rules::execution;
 use crate::rules::lifecycle::jobs::{funding, retirement};
-use crate::scheduler::{LeaseEnd, LeaseFailure};
+use crate::scheduler::{FailureReport, LeaseEnd, LeaseFailure};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
@@ -52,14 +52,19 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 ///
 /// `reported` is the agent's own account of the failure, if it has sent one. The shards are only noted for a retry
 /// here, and a later `shard.requeued` decision puts them back into the queue.
-pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
+pub fn end_without_result(
+    world: &mut World,
+    end: LeaseEnd<'_>,
+    reason: RequeueReason,
+    reported: Option<FailureReport>,
+) {
     let now = world.now();
     let LeaseEnd { job, shards, .. } = end;
     // The next three calls look the leases up, so they have to come before `scheduler.fail` removes them.
     // `leases_ending` records a task's interrupted attempt, or reopens an unanswered spot check.
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
-    execution::leases_ending(world, end, reason, reported.as_ref());
+    execution::leases_ending(world, end, reason, reported.as_ref().map(|report| &report.diagnostic));
     let is_failure = reason.is_failure() && !is_withdrawn;
     // The scheduler calls this with each `shard.assigned` event that granted some of the leases.
     let note_assignment_as_cause = |assigned| {
@@ -78,12 +83,13 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
 }
 
 /// Shortens a report to what a failure keeps.
-fn quoted(Diagnostic { code, mut text }: Diagnostic) -> Diagnostic {
+fn quoted(mut report: FailureReport) -> FailureReport {
+    let text = &mut report.diagnostic.text;
     if text.len() > QUOTED_BYTES_MAX {
         text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
         text.push('…');
     }
-    Diagnostic { code, text }
+    report
 }
 
 /// Ends expired leases, and arranges for their retry.
@@ -153,7 +159,8 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     // Find the leases that were waiting for their agent to build the job's software, while they are still live.
     let set_aside_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
     execution::bill_interrupted(world, end, Interruption::Reported(e.code));
-    end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
+    let report = FailureReport { diagnostic: Diagnostic { code: e.code, text }, never_started: e.never_started };
+    end_without_result(world, end, reason, Some(report));
     if let Some(target) = move_target {
         prefer_agent(world, e.job, e.shards.0[0].first, target);
     }

@@ -4,7 +4,7 @@ use super::directives::{Array, Directives, TIME_SECONDS_MAX};
 use crate::commands::run::in_place::Exported;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
-use forge_tasks::command::{BATCH_LAUNCHER, escape_braces};
+use forge_tasks::command::{BATCH_LAUNCHER, BATCH_SCRIPT, escape_braces};
 use std::path::Component;
 
 const LAUNCH: &str = include_str!("launch.sh");
@@ -77,7 +77,7 @@ pub fn script_option(script: &[u8]) -> String {
         0 | b'\\' | 128.. => format!("\\0{byte:03o}"),
         _ => char::from(*byte).into(),
     });
-    variable("SBATCH_SCRIPT", escaped)
+    variable(BATCH_SCRIPT, escaped)
 }
 
 /// Returns the command that runs a script with the interpreter in its first line.

@@ -3,6 +3,7 @@
 //! A *row* is the record of a task's final outcome. A *report* is how one agent says that its attempt has ended, and a
 //! *vote* is a report whose result can become the row.
 
+use super::thresholds::{CRITICAL_REQUESTS_MAX, REQUESTS_MAX};
 use crate::jobs::EndedAttempt;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -52,6 +53,12 @@ impl ReportedOutcome {
 
     pub(crate) fn is_success(&self) -> bool {
         matches!(self.kind, OutcomeKind::Vote { has_succeeded: true, .. })
+    }
+
+    /// Returns whether the agent has been asked often enough without voting. A critical job asks for longer.
+    pub(crate) fn has_given_up(&self, is_critical: bool) -> bool {
+        let requests_max = if is_critical { CRITICAL_REQUESTS_MAX } else { REQUESTS_MAX };
+        !self.is_vote() && self.attempt_count >= requests_max
     }
 
     /// Returns whether the program has run, and failed.

@@ -1,0 +1,144 @@
+//! Judges the machines that run tasks in place, which work in the user's own folder.
+//!
+//! Such a task is never run twice, so no other agent can contradict its failure. The judge compares different tasks
+//! of the same *work* instead: one user's tasks with the same script or command line, in whichever job.
+//!
+//! Suppose that Ada submits a ten-minute script a hundred times, and that it fails within a second on machine A. After
+//! three failures in a row, A gets one task every five seconds, since the parameters may be to blame. Ten seconds
+//! later, machine B has been running the script ten times as long as it lasted on A. That is a comparison, and so is a
+//! success on B. A now gets none of that work for 30 seconds, and for four times as long after each further failure.
+
+use super::thresholds::{EXCLUSION_MIN, FAILURES_IN_ROW_MIN, OUTLASTING_FACTOR, QUADRUPLINGS_MAX, SHORT_DELAY};
+use crate::collections::CowMap;
+use crate::digest::impl_root;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{DurationMs, Elapsed, ProgramId, UserId};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of one user's runs. The stalest makes room for a new one.
+const USER_RUNS_MAX: usize = 1024;
+
+/// Tasks that can be compared with each other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Work {
+    pub user: UserId,
+    pub program: ProgramId,
+}
+
+/// A machine's failures since its last success.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+struct FailureRun {
+    count: u32,
+    /// When the last of them happened, and how long its task had run.
+    failed_at: Elapsed,
+    lasted: DurationMs,
+    /// Whether another machine has succeeded at the same work since the first of them.
+    is_contradicted: bool,
+    /// How often the machine has failed again after an exclusion.
+    relapse_count: u32,
+}
+
+impl FailureRun {
+    /// Returns when the machine's exclusion ends, or `None` if no other machine has done better.
+    fn excluded_until(&self, running_elsewhere: impl FnOnce() -> DurationMs) -> Option<Elapsed> {
+        let outlasting_ms = self.lasted.0.saturating_mul(OUTLASTING_FACTOR).max(SHORT_DELAY.0);
+        let is_compared = self.is_contradicted || running_elsewhere().0 >= outlasting_ms;
+        let time = DurationMs(EXCLUSION_MIN.0 * 4_u64.pow(self.relapse_count.min(QUADRUPLINGS_MAX)));
+        is_compared.then(|| self.failed_at.after(time))
+    }
+}
+
+/// For how long a machine gets no task of some work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Delay {
+    pub until: Elapsed,
+    /// Whether another machine has done better on the same work. If not, the delay is short.
+    pub is_compared: bool,
+}
+
+/// The runs of failures, by user, machine and program.
+///
+/// The run without a program counts all of a user's tasks on a machine. It only ever causes the short delay, which
+/// slows a broken machine down even if every job has another command line.
+#[derive(Clone, Serialize, Deserialize, Debug, Default)]
+pub struct FailureRuns {
+    runs: CowMap<(UserId, (String, Option<ProgramId>)), FailureRun>,
+}
+
+impl_root!(FailureRuns { runs });
+
+impl FailureRuns {
+    /// Returns a run, if it is long enough to matter.
+    fn get(&self, user: UserId, machine: &str, program: Option<ProgramId>) -> Option<&FailureRun> {
+        self.runs.get(&(user, (machine.into(), program))).filter(|run| run.count >= FAILURES_IN_ROW_MIN)
+    }
+
+    /// Returns whether a machine keeps failing this work, or all of the user's work.
+    pub fn is_failing(&self, work: Work, machine: &str) -> bool {
+        [Some(work.program), None].into_iter().any(|program| self.get(work.user, machine, program).is_some())
+    }
+
+    /// Ends a machine's runs, and contradicts those of the other machines with this work.
+    pub fn count_success(&mut self, work: Work, machine: &str) {
+        for program in [Some(work.program), None] {
+            self.runs.remove(&(work.user, (machine.into(), program)));
+        }
+        let of_work = self.runs.of(work.user).filter(|((_, program), _)| *program == Some(work.program));
+        let keys = of_work.filter(|(_, run)| !run.is_contradicted).map(|(key, _)| key.clone());
+        for key in Vec::from_iter(keys) {
+            self.runs.get_or_default((work.user, key)).is_contradicted = true;
+        }
+    }
+
+    /// Counts the failure of a task that has `lasted` until `now`.
+    ///
+    /// `running_elsewhere` is the longest time for which a machine that is not failing has been running this work.
+    pub fn count_failure(
+        &mut self,
+        (work, machine): (Work, &str),
+        lasted: DurationMs,
+        now: Elapsed,
+        running_elsewhere: DurationMs,
+    ) {
+        for program in [Some(work.program), None] {
+            let run = self.runs.get_or_default((work.user, (machine.into(), program)));
+            // Tasks that were started before the exclusion are no relapse, so those that fail together count once.
+            let is_relapse = run.count >= FAILURES_IN_ROW_MIN
+                && run.excluded_until(|| running_elsewhere).is_some_and(|until| until.after(lasted) <= now);
+            run.relapse_count += u32::from(is_relapse);
+            run.count = run.count.saturating_add(1);
+            run.failed_at = now;
+            run.lasted = lasted;
+        }
+        while self.runs.of(work.user).count() > USER_RUNS_MAX
+            && let Some((stalest, _)) = self.runs.of(work.user).min_by_key(|(_, run)| run.failed_at)
+        {
+            self.runs.remove(&(work.user, stalest.clone()));
+        }
+    }
+
+    /// Returns how long a machine has to wait for its next task of some work, or `None` if it need not wait.
+    ///
+    /// `started_at` is when it has last started one of the user's tasks that is still running. For `running_elsewhere`,
+    /// see [`FailureRuns::count_failure`].
+    pub fn delay(
+        &self,
+        (work, machine): (Work, &str),
+        started_at: Option<Elapsed>,
+        now: Elapsed,
+        running_elsewhere: impl FnOnce() -> DurationMs,
+    ) -> Option<Delay> {
+        let of_program = self.get(work.user, machine, Some(work.program));
+        if let Some(until) = of_program.and_then(|run| run.excluded_until(running_elsewhere))
+            && now < until
+        {
+            return Some(Delay { until, is_compared: true });
+        }
+        let runs = of_program.into_iter().chain(self.get(work.user, machine, None));
+        let failed_at = runs.map(|run| run.failed_at).max()?;
+        // Counting from the last start too keeps a machine with many CPUs from filling all of them at once.
+        let until = failed_at.max(started_at.unwrap_or(failed_at)).after(SHORT_DELAY);
+        (now < until).then_some(Delay { until, is_compared: false })
+    }
+}
