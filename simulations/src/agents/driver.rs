@@ -24,6 +24,8 @@ use tokio::time::Instant;
 const SECOND_SESSION_EVERY: Duration = Duration::from_millis(1_500);
 const OFFER_CHANGE_EVERY: Duration = Duration::from_millis(9_000);
 const OFFER_REDUCED_FOR: Duration = Duration::from_millis(2_000);
+/// The share of crashes that leave no record of the running shards.
+const POWER_CUT_PERMILLE: u32 = 400;
 
 /// One simulated agent.
 pub(crate) struct SimAgent {
@@ -116,7 +118,10 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
             pause = behaviour.stays_disconnected(rng);
             if behaviour.crashes(rng) {
                 trace.count_fault("agent crashed");
-                let crashed = state.host.crash();
+                // After a power cut, an agent does not know what it was running.
+                let is_power_cut = rng.chance(POWER_CUT_PERMILLE);
+                let running = state.host.crash();
+                let crashed = if is_power_cut { Vec::new() } else { running };
                 state.machine = state.host.new_session().after_crash(crashed);
             }
         }
