@@ -15,13 +15,12 @@
 //! * An agent is *in grace* while it is disconnected and still holds leases.
 
 use super::fleet_agent::{FleetAgent, Rank};
-use super::{AgentClass, FreeCapacity, Outvoted};
+use super::{AgentClass, FreeCapacity, Outvoted, WithheldAgents};
 use crate::cluster::Now;
 use crate::collections::{Bound, CowMap, CowSet, Interner};
 use crate::demand::{Demand, Sharing};
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, ensure};
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::RefCell;
 use core::ops::Index;
@@ -203,11 +202,15 @@ impl Fleet {
     ///
     /// `blocked` has the sizes for which agents are withheld already. No agent that could run one of those is withheld
     /// for later work of the same requirement class, which has to wait until it is first in line.
+    ///
+    /// `earliest_end` is the earliest time at which the work could end. Without it, the work can backfill only the
+    /// resources that are spare.
     pub(crate) fn free_capacity(
         &self,
         requirement_class: &Demand,
-        withheld: &BTreeSet<AgentId>,
+        withheld: &WithheldAgents,
         blocked: &[Resources],
+        earliest_end: Option<Elapsed>,
     ) -> FreeCapacity {
         let free_capacity = RefCell::new(FreeCapacity::default());
         // An agent that could be withheld offers its whole capacity, and any other only what it has free.
@@ -232,9 +235,15 @@ impl Fleet {
             if bounds.suits_any(blocked) && agent.room_for(requirement_class) == 0 {
                 continue;
             }
-            if !withheld.contains(&id) {
+            let Some(withheld) = withheld.get(&id) else {
                 free_capacity.borrow_mut().add(offered_size(&bounds));
-            } else if requirement_class.sharing == Sharing::Prefetched {
+                continue;
+            };
+            let backfill_size = withheld.backfill_size(earliest_end).at_most(agent.free());
+            if backfill_size.cpus > 0 && agent.room_for(requirement_class) > 0 {
+                free_capacity.borrow_mut().add(backfill_size);
+            }
+            if requirement_class.sharing == Sharing::Prefetched {
                 // A withheld agent still takes short shards that fit one CPU's share, because they reserve nothing.
                 let per_cpu = agent.capacity.divided_by(agent.capacity.cpus.into());
                 free_capacity.borrow_mut().add(per_cpu.at_most(agent.free()));
@@ -243,19 +252,18 @@ impl Fleet {
         free_capacity.into_inner()
     }
 
-    /// Returns the eligible agents that are closest to having room for `count` shards that do not fit now.
+    /// Returns the eligible agents with room that could run a shard once they are emptier, and whether that list is
+    /// complete. It has only the best `seen_max` agents of each class.
     ///
-    /// Without new reservations they only get emptier, so later batches choose the same ones until the shards fit. The
-    /// choice is among the best `seen_max` eligible agents of each class. `blocked` has the sizes of earlier work for
-    /// which agents are withheld already, and an agent that is large enough for one of those is left out.
-    pub(crate) fn closest_to_room(
+    /// `blocked` has the sizes of earlier work for which agents are withheld already, and an agent that is large enough
+    /// for one of those is left out.
+    pub(crate) fn large_enough(
         &self,
         demand: &Demand,
-        mut count: u64,
         blocked: &[Resources],
         seen_max: usize,
         is_eligible: impl Fn(AgentId) -> bool,
-    ) -> Vec<AgentId> {
+    ) -> (Vec<AgentId>, bool) {
         let size = demand.resources();
         let is_large_enough = |bounds: &ResourceBounds| bounds.capacity_max.covers(size) && !bounds.suits_any(blocked);
         let is_suitable = |id: &AgentId| {
@@ -263,21 +271,14 @@ impl Fleet {
                 && !self.is_excluded_or_restricted(*id, demand)
                 && is_eligible(*id)
         };
-        let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
-        let mut agents: Vec<AgentId> = self.ready_classes(demand, ANY_FREE_GPU).flat_map(best_of).collect();
-        // The agents that have reserved the least come first.
-        agents.sort_by_cached_key(|id| (self[*id].reserved, *id));
-        // Keep only as many agents as it takes to hold `count` shards.
-        agents.retain(|id| {
-            if count == 0 {
-                return false;
-            }
-            // A short shard reserves nothing, but still needs its size in order to run.
-            let per_shard = self[*id].reservation_for(demand).at_least(size);
-            count = count.saturating_sub(self[*id].capacity.count_of(per_shard).into());
-            true
-        });
-        agents
+        let mut agents = Vec::new();
+        let mut is_complete = true;
+        for class in self.ready_classes(demand, ANY_FREE_GPU) {
+            let mut suitable = self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable);
+            agents.extend(suitable.by_ref().take(seen_max));
+            is_complete &= suitable.next().is_none();
+        }
+        (agents, is_complete)
     }
 
     /// Returns a number for an agent's region: that of the first agent class in the region. Returns `None` while all

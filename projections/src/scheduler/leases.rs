@@ -75,6 +75,9 @@ pub struct Grant {
     pub gpus: GpuSet,
     /// The expected time from assignment to result.
     pub expected: DurationMs,
+    /// When the shards should have ended: by their time limit at the assignment or, without one, as expected.
+    #[serde(default)]
+    pub planned_end: Elapsed,
     /// The end of the current term or, while the agent is disconnected, of the grace period.
     pub deadline: Deadline,
     /// When the leases become due for renewal: the middle of the current term.

@@ -127,9 +127,11 @@ impl Scheduler {
             let prefetch_timeout = job.task_times().prefetch_timeout(self.fleet[e.agent].link);
             renew_at = renew_at.min(cluster.deadline(now.at.after(prefetch_timeout)));
         }
+        let assigned_at = restored.map_or(now.clocks(), |attempt| attempt.assigned_at);
+        let planned_time = self.run_time_max(e.job, job, first_shard).unwrap_or(terms.expected);
         let grant = Grant {
             assigned: now.index,
-            assigned_at: restored.map_or(now.clocks(), |attempt| attempt.assigned_at),
+            assigned_at,
             job: e.job,
             attempt: e.attempt,
             number: self.attempt_number(first_lease, e.role),
@@ -139,6 +141,7 @@ impl Scheduler {
             reserved,
             gpus,
             expected: terms.expected,
+            planned_end: assigned_at.elapsed.after(planned_time),
             deadline: cluster.deadline(e.deadline),
             renew_at,
             limit: cluster.deadline(now.at.after(terms.timeout)),
@@ -148,7 +151,7 @@ impl Scheduler {
         };
         // These tasks count towards the limit on how many may be starting at once.
         if are_tasks {
-            self.starts.add(&grant);
+            self.starts.add(&grant, job.project());
         }
         self.leases.add(e.agent, grant);
         if e.role.is_work() {

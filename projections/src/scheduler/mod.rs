@@ -27,10 +27,12 @@
 //! 3. [`leasing`] records the leases, and [`terms`] says how long they last. A lease reserves the shard's resources in
 //!    [`fleet`]. Shards of up to 2 s are normally *prefetched* instead: they reserve nothing, and wait on the agent.
 //!
-//! If a shard fits on no agent now, the agents that are closest to fitting it are kept free: work further back in the
-//! queue may not reserve anything there. Otherwise a stream of small shards would starve a large one. Spot checks and
-//! speculative attempts at slow shards ([`speculation`]) are not in the queue. They are assigned after the retries at
-//! the head of the queue, and before the first untouched shard.
+//! If a shard fits on no agent now, the agent on which it can start first is kept free for it. Otherwise a stream of
+//! small shards would starve a large one. Work further back in the queue may use that agent only if it does not delay
+//! the large shard ([`backfill`]).
+//!
+//! Spot checks and speculative attempts at slow shards ([`speculation`]) are not in the queue. They are assigned after
+//! the retries at the head of the queue, and before the first untouched shard.
 //!
 //! A job leaves the queue, but keeps its leases, while it is paused, out of credits, waiting for blob quota or at its
 //! concurrency limit ([`Stop`]). A job with 16,384 shards waiting for a retry starts no untouched shards.
@@ -47,6 +49,7 @@
 //! * Only admitted, unfinished jobs have shards here. A finished job's leases remain until they are revoked.
 
 mod attempts;
+mod backfill;
 mod builds;
 mod classes;
 mod conditions;
@@ -71,6 +74,7 @@ mod untouched;
 
 pub use attempts::{Attempts, Observed};
 pub(crate) use attempts::{Interrupted, Meter};
+pub(crate) use backfill::{Withheld, WithheldAgents};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::{Outvoted, Refusal};
@@ -206,6 +210,12 @@ impl Scheduler {
     /// waiting at one time.
     pub fn requirement_class_count(&self) -> u32 {
         self.queue.requirement_classes().len()
+    }
+
+    /// Returns the job at the head of the queue, whether or not any agent could run it.
+    pub fn first_in_line(&self) -> Option<JobId> {
+        let first_of = |class| self.queue.first(class, &FreeCapacity::UNLIMITED, &Passed::default());
+        self.queue.requirement_classes().referenced().filter_map(first_of).min().map(|position| position.job)
     }
 
     pub(crate) fn queue(&self) -> &Queue {

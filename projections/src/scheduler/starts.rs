@@ -4,19 +4,24 @@
 //! when the hub is busy. So a limit on their number, like TCP's window, matches the rate of starts to what the hub can
 //! serve, without any measure of its load.
 //!
+//! One project's agents could use up the limit, by never reporting that their tasks have started. So a project with few
+//! starting tasks may always start some more.
+//!
 //! A *grant* is the set of leases from one assignment.
 
 use super::Scheduler;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::Job;
-use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, LeaseId, Runs};
+use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, LeaseId, ProjectId, Runs};
 use serde::{Deserialize, Serialize};
 
 /// No further task is assigned while this many are starting.
 const WINDOW: u64 = 4096;
 /// A job with fewer running tasks has twice the window, so that it does not wait behind a large one.
 const SMALL_JOB_TASKS: usize = 64;
+/// A project may have this many tasks starting, whatever the others have.
+const PROJECT_TASKS_MIN: usize = 16;
 /// A task stops counting after this long, so that long downloads and stalled agents hold up nobody.
 pub const STARTING_TIME_MAX: DurationMs = DurationMs(30_000);
 
@@ -26,13 +31,21 @@ pub(super) struct Starts {
     /// Keyed by the time and the event of their assignment.
     tasks: CowMap<(Elapsed, EventIndex), Runs>,
     count: u64,
+    /// The project of each assignment in `tasks`.
+    #[serde(default)]
+    projects: CowMap<EventIndex, ProjectId>,
+    /// The number of each project's starting tasks, if it has any.
+    #[serde(default)]
+    project_counts: CowMap<ProjectId, u64>,
 }
 
-impl_root!(Starts { tasks; count });
+impl_root!(Starts { tasks, projects, project_counts; count });
 
 impl Starts {
-    pub fn add(&mut self, grant: &super::Grant) {
+    pub fn add(&mut self, grant: &super::Grant, project: ProjectId) {
         self.count += grant.shards.count();
+        *self.project_counts.get_or_default(project) += grant.shards.count();
+        self.projects.insert(grant.assigned, project);
         self.tasks.insert((grant.assigned_at.elapsed, grant.assigned), grant.shards.clone());
     }
 
@@ -44,9 +57,24 @@ impl Starts {
             return;
         }
         let starting = self.tasks.get_or_default(key);
-        self.count -= starting.subtract(tasks);
-        if starting.is_empty() {
+        let count = starting.subtract(tasks);
+        let is_empty = starting.is_empty();
+        self.subtract(grant.assigned, count);
+        if is_empty {
             self.tasks.remove(&key);
+            self.projects.remove(&grant.assigned);
+        }
+    }
+
+    /// Takes `count` tasks of one assignment off the totals.
+    fn subtract(&mut self, assigned: EventIndex, count: u64) {
+        self.count -= count;
+        // An imported state has no projects for its assignments.
+        let Some(&project) = self.projects.get(&assigned) else { return };
+        let project_count = self.project_counts.get_or_default(project);
+        *project_count -= count;
+        if *project_count == 0 {
+            self.project_counts.remove(&project);
         }
     }
 }
@@ -55,6 +83,11 @@ impl Scheduler {
     /// Returns how many tasks may be starting when one of a large job is assigned. A simulation has a smaller window.
     pub fn start_window(&self) -> u64 {
         self.search_limit.map_or(WINDOW, |limit| 8 * u64::from(limit))
+    }
+
+    /// Returns how many tasks a project may have starting even if the window is full.
+    pub fn project_starts_min(&self) -> u64 {
+        self.search_limit(PROJECT_TASKS_MIN) as u64
     }
 
     /// Returns how many more shards of a job may be assigned before some tasks have started.
@@ -66,7 +99,10 @@ impl Scheduler {
         // until it has `SMALL_JOB_TASKS` of them.
         let allowed_as_small = (self.search_limit(SMALL_JOB_TASKS) as u64).saturating_sub(job.running_count());
         let room_in = |window: u64| window.saturating_sub(self.starts.count);
-        room_in(self.start_window()).max(room_in(2 * self.start_window()).min(allowed_as_small))
+        let allowed_by_window =
+            room_in(self.start_window()).max(room_in(2 * self.start_window()).min(allowed_as_small));
+        let project_count = self.starts.project_counts.get(&job.project()).copied().unwrap_or(0);
+        allowed_by_window.max(self.project_starts_min().saturating_sub(project_count))
     }
 
     /// Returns when the oldest starting task stops counting.
@@ -77,9 +113,10 @@ impl Scheduler {
     /// Stops counting the tasks whose time is up. Like the end of a backoff, that needs no event.
     pub(crate) fn expire_starts(&mut self, now: Elapsed) {
         while self.next_start_expiry().is_some_and(|at| at <= now)
-            && let Some((_, tasks)) = self.starts.tasks.pop_first()
+            && let Some(((_, assigned), tasks)) = self.starts.tasks.pop_first()
         {
-            self.starts.count -= tasks.count();
+            self.starts.subtract(assigned, tasks.count());
+            self.starts.projects.remove(&assigned);
         }
     }
 

@@ -225,17 +225,19 @@ fn shares_fill_one_gpu_before_the_next() {
 }
 
 #[test]
-fn two_half_free_gpus_are_not_a_free_one_and_later_shares_wait_their_turn() {
+fn two_half_free_gpus_are_not_a_free_one_and_later_shares_take_only_the_spare_one() {
     let mut fixture = Fixture::new(&[Hub::capabilities()]);
     fixture.offer_gpus("a100:2");
     let halves = ["0.5"; 3].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
     fixture.deliver(0, halves[0]);
-    let waiting = ["1", "0.5"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
-    assert_eq!(waiting.map(|job| fixture.gpus_of(job).len()), [0, 0]);
-    let why = Explainer(&fixture.hub.leader.world).job(waiting[0], Audience::Client).unwrap();
+    let whole = fixture.submit(needing_gpus(fixture.project, "1"));
+    let why = Explainer(&fixture.hub.leader.world).job(whole, Audience::Client).unwrap();
     assert!(why.headline.contains("The free shares are on different GPUs"), "{}", why.headline);
+    // The running shards are expected to end together, and one GPU will be spare then.
+    let later = ["0.5"; 2].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
+    assert_eq!(later.map(|job| fixture.gpus_of(job)), [vec![0], vec![]]);
     fixture.deliver(0, halves[2]);
-    assert_eq!(waiting.map(|job| fixture.gpus_of(job)), [[1], [0]]);
+    assert_eq!(fixture.gpus_of(whole), [1]);
 }
 
 #[test]

@@ -206,3 +206,20 @@ fn agent_that_always_claims_a_shortage_is_set_aside() {
     }
     panic!("{job} has failed");
 }
+
+#[test]
+fn project_that_fills_the_window_of_starts_cannot_stop_another() {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent(64, 64);
+    // These tasks never report that they have started, and small jobs may fill twice the window.
+    (0..40).for_each(|_| _ = cluster.job(1, 1));
+    assert_eq!(cluster.jobs_on(agent).len() as u64, 2 * cluster.hub.leader.world.scheduler.start_window());
+
+    cluster.project = cluster.hub.project(1, None);
+    let Cluster { project, provider, .. } = cluster;
+    cluster.hub.issue(project, 1_000_000_000);
+    cluster.commit(cluster.hub.api_fact(forge_event::ProjectConsentSet { project, provider, is_allowed: true }));
+    let other_agent = cluster.agent(64, 64);
+    let job = cluster.job(10, 1);
+    assert_eq!(cluster.jobs_on(other_agent), [job], "a project gets its first task, and only that");
+}

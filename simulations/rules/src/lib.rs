@@ -11,6 +11,7 @@ pub mod rng;
 pub mod scale;
 pub mod scheduling;
 mod setup;
+pub mod sharing;
 pub mod warm_workers;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,15 +1,16 @@
 //! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
 //! With `long-shards`, prints how shards of six hours fare instead, and with `pools`, how well machines follow demand.
-//! `broken-machines` prints how jobs fare when their program cannot run on some machines.
+//! `broken-machines` prints how jobs fare when their program cannot run on some machines, and `backfill` how
+//! well a saturated fleet is used.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{broken_machines, cpu_count, long_shards, pools, run_on_threads};
+use forge_rule_simulations::{broken_machines, cpu_count, long_shards, pools, run_on_threads, sharing};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [long-shards|pools|broken-machines] [OPTIONS]
+const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|broken-machines] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -19,8 +20,8 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools|broken-machines] 
     --threads  number of threads (default: one per CPU)
     --chart    write an SVG chart to this file
 
-`long-shards` simulates shards of six hours instead of attacks, and `pools` machines on demand.
-Both take only --seeds and --threads.
+`long-shards` simulates shards of six hours instead of attacks, `pools` machines on demand, and
+`backfill` a saturated fleet. They take only --seeds and --threads.
 
 `broken-machines` simulates jobs whose program cannot run on some machines. It also takes --only,
 such as 100/critical or scenarios, and prints the events of a case that is named in full.";
@@ -81,6 +82,7 @@ fn arguments() -> Result<Arguments, String> {
         Some("long-shards") => Some(|given| long_shards::print_report(given.seeds, given.threads)),
         Some("pools") => Some(|given| pools::print_report(given.seeds, given.threads)),
         Some("broken-machines") => Some(|given| broken_machines::print_report(given.seeds, given.threads, &given.only)),
+        Some("backfill") => Some(|given| sharing::backfill::print_report(given.seeds, given.threads)),
         Some(_) => return Err(USAGE.into()),
     };
     let mut parsed = Arguments {

@@ -8,6 +8,7 @@ use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, ShardIndex};
 use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
 use forge_projections::rules::objections;
+use forge_projections::scheduler::Grant;
 use std::collections::BTreeMap;
 
 /// How long runnable work may wait. It normally starts in the batch that makes it possible, but a full batch leaves
@@ -70,7 +71,11 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
         }
         let is_small = job.running_count() < world.scheduler.search_limit(SMALL_JOB_TASKS) as u64;
         let window = if is_small { 2 * world.scheduler.start_window() } else { world.scheduler.start_window() };
-        if job.has_tasks() && starting_count >= window {
+        let is_of_project = |grant: &Grant| world.jobs[grant.job].project() == job.project();
+        if job.has_tasks()
+            && starting_count >= window
+            && super::starts_are_paced::starting_count(world, is_of_project) >= world.scheduler.project_starts_min()
+        {
             continue;
         }
         let retries =

@@ -1,5 +1,5 @@
-//! The tasks that have just been assigned, and have not been seen to start, fit into twice the window. No task
-//! moves while the window is full.
+//! The tasks that have just been assigned, and have not been seen to start, fit into twice the window, apart from
+//! each project's first few. No task moves while the window is full.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Event, EventIndex, LeaseId, Phase, Role};
@@ -44,6 +44,11 @@ impl Invariant for StartsArePaced {
         }
         let count = starting_count(world, |grant| self.queued.contains(&grant.assigned));
         let window = world.scheduler.start_window();
-        ensure(count <= 2 * window, || format!("{count} tasks are starting, with a window of {window}"))
+        let projects =
+            BTreeSet::from_iter(world.scheduler.leases().iter().map(|(_, grant)| world.jobs[grant.job].project()));
+        let first_few_count = projects.len().saturating_sub(1) as u64 * world.scheduler.project_starts_min();
+        ensure(count <= 2 * window + first_few_count, || {
+            format!("{count} tasks are starting, with a window of {window}")
+        })
     }
 }

@@ -7,13 +7,13 @@
 
 use crate::adapter::Adapters;
 use crate::random::Random;
+use crate::scheduler::WithheldAgents;
 use crate::world::World;
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::cell::Cell;
 use core::ops::Deref;
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{AgentId, DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
+use forge_event::{DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
 
 /// Maximum number of shards that one batch assigns.
 const ASSIGNED_SHARDS_MAX: u64 = 8192;
@@ -63,7 +63,7 @@ pub struct Decider<'a> {
     /// The number of shards that the batch may still assign.
     pub assignable: u64,
     /// Agents that are kept free for shards that are first in line but do not fit yet.
-    pub withheld: BTreeSet<AgentId>,
+    pub(crate) withheld: WithheldAgents,
     /// The number of the batch's forfeits that have been carried out.
     pub forfeit_count: usize,
     /// The number of the batch's requests to review an escrow that have been taken up.
@@ -82,7 +82,7 @@ impl<'a> Decider<'a> {
             world: ReadOnly(world),
             adapters,
             assignable: ASSIGNED_SHARDS_MAX,
-            withheld: BTreeSet::new(),
+            withheld: WithheldAgents::new(),
             forfeit_count: 0,
             escrow_review_count: 0,
             agenda,

@@ -1,17 +1,17 @@
 //! Granting leases, and keeping agents free for a shard that does not fit yet.
 //!
-//! An agent that is kept free in this way is *withheld*: for the rest of the batch, other shards may not reserve its
-//! resources. A shard's *demand* is what it requires of an agent. Its *requirement class* is its demand without the
-//! amounts of CPUs, memory and disk. An attempt's *timeout* is the time that it may take.
+//! An agent that is kept free in this way is *withheld*: for the rest of the batch, other shards may reserve its
+//! resources only as *backfill*, which does not delay the waiting shard. A shard's *demand* is what it requires of an
+//! agent. Its *requirement class* is its demand without the amounts of CPUs, memory and disk.
+//! An attempt's *timeout* is the time that it may take.
 
 use super::decider::Decider;
 use crate::demand::Demand;
-use crate::scheduler::{LeaseEnd, Terms};
+use crate::scheduler::{LeaseEnd, Terms, Withheld};
 use crate::world::World;
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, RequeueReason, Resources, Role, Runs,
+    AgentId, AttemptNumber, DurationMs, EventIndex, FailureCode, JobId, LeaseId, RequeueReason, Resources, Role, Runs,
     ShardAssigned,
 };
 
@@ -47,6 +47,9 @@ pub fn grant(d: &mut Decider<'_>, assignment: Assignment) {
     let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
     let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
+    if let Some(withheld) = d.withheld.get_mut(&agent) {
+        d.world.scheduler.replan(agent, withheld);
+    }
 }
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
@@ -64,30 +67,41 @@ pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Rol
     world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
 }
 
-/// Returns whether a shard may go to an agent that is possibly being kept free for another.
-pub fn may_use(world: &World, withheld: &BTreeSet<AgentId>, id: AgentId, demand: &Demand) -> bool {
-    let agent = &world.scheduler.fleet()[id];
-    // A shard that reserves nothing may go anywhere. Any other must avoid withheld agents, and also agents with a full
-    // prefetch window, which are skipped when agents are withheld for large shards.
-    agent.reservation_for(demand) == Resources::NONE || !withheld.contains(&id) && agent.free_leases() > 0
+/// Returns how many shards may go to an agent without delaying those for which it may be being kept free. The agent
+/// may have room for fewer.
+///
+/// `run_time_max` is how long the shards may run, if they have a time limit.
+pub fn usable_count(d: &Decider<'_>, id: AgentId, demand: &Demand, run_time_max: Option<DurationMs>) -> u32 {
+    let agent = &d.world.scheduler.fleet()[id];
+    let reserved = agent.reservation_for(demand);
+    // A shard that reserves nothing may go anywhere.
+    if reserved == Resources::NONE {
+        return u32::MAX;
+    }
+    // An agent with a full prefetch window is skipped when agents are withheld, so it may be needed for a large shard.
+    if agent.free_leases() == 0 {
+        return 0;
+    }
+    let end = run_time_max.map(|time| d.world.elapsed().after(time));
+    d.withheld.get(&id).map_or(u32::MAX, |withheld| withheld.backfill_count(reserved, end))
 }
 
 /// Returns the eligible agents to keep free (withhold) for `count` shards that do not fit now.
 ///
 /// `blocked` has the sizes of the earlier work of the same requirement class for which agents are withheld.
 ///
-/// The agents that are closest to having room are chosen, leaving out those that are withheld already.
+/// The agents on which the shards can start first are chosen, leaving out those that are withheld already.
 pub fn agents_to_withhold(
     d: &Decider<'_>,
     demand: &Demand,
     count: u64,
     blocked: &[Resources],
     is_eligible: impl Fn(AgentId) -> bool,
-) -> Vec<AgentId> {
+) -> Vec<(AgentId, Withheld)> {
     let scheduler = &d.world.scheduler;
     let seen_max = scheduler.search_limit(WITHHELD_SEEN_MAX);
-    let is_available = |id| !d.withheld.contains(&id) && is_eligible(id);
-    scheduler.fleet().closest_to_room(demand, count, blocked, seen_max, is_available)
+    let is_available = |id| !d.withheld.contains_key(&id) && is_eligible(id);
+    scheduler.withhold((demand, count), blocked, seen_max, is_available)
 }
 
 /// Returns the event that withdrew the consent to leases that are about to end, if one did.

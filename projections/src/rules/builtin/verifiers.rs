@@ -17,7 +17,7 @@ use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::base::decider::Decider;
-use crate::rules::base::leases::{Assignment, agents_to_withhold, grant, may_use};
+use crate::rules::base::leases::{Assignment, agents_to_withhold, grant, usable_count};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -233,12 +233,12 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     let check = eligibility.check;
     let job = eligibility.check.result.lease.job;
     if !check.is_required {
-        return find(eligibility, pending, &d.withheld);
+        return find(d, eligibility, pending);
     }
     // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
     for wants_fresh in [true, false] {
         eligibility.wants_fresh = wants_fresh;
-        if let found @ (VerifierSearch::Free(_) | VerifierSearch::Busy) = find(eligibility, pending, &d.withheld) {
+        if let found @ (VerifierSearch::Free(_) | VerifierSearch::Busy) = find(d, eligibility, pending) {
             return found;
         }
     }
@@ -254,7 +254,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
 }
 
 /// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.
-fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<AgentId>) -> VerifierSearch {
+fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let Eligibility { world, check, demand, .. } = eligibility;
     let fleet = world.scheduler.fleet();
     let job = check.result.lease.job;
@@ -270,7 +270,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
             && load(id) < record.leases_max()
             && record.has_free_resources_for(demand)
             && !world.scheduler.is_building(*id, job)
-            && may_use(world, withheld, *id, demand)
+            && usable_count(d, *id, demand, None) > pending.counts.get(id).copied().unwrap_or(0)
     };
 
     // Prefer an anchor for a check that was marked for one, is disputed or has gone unanswered. Only a dispute waits

@@ -6,4 +6,5 @@ mod long_shards;
 mod pools;
 mod scale;
 mod scheduling;
+mod sharing;
 mod warm_workers;

@@ -12,7 +12,7 @@ use super::objections;
 use crate::demand::Demand;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::history::failed_by;
-use crate::rules::base::leases::{Assignment, grant, may_use};
+use crate::rules::base::leases::{Assignment, grant, usable_count};
 use crate::rules::execution;
 use crate::world::World;
 use core::cell::Cell;
@@ -56,9 +56,11 @@ pub(super) fn place(
     let passed_over_count = Cell::new(0);
     let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
     // `suits_job` applies the job's own objections, such as to an agent that is still building its software, and
-    // `may_use` protects the withheld agents. `is_eligible` adds the caller's conditions.
+    // `usable_count` protects the withheld agents. `is_eligible` adds the caller's conditions.
     let suits_job = suits_job(d, (id, shard), demand);
-    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && suits_job(agent);
+    let run_time_max = world.scheduler.run_time_max(id, job, shard);
+    let usable_count = |agent| usable_count(d, agent, demand, run_time_max);
+    let is_usable = |agent| usable_count(agent) > 0 && is_eligible(agent) && suits_job(agent);
     let stays_for = |agent, time| world.scheduler.fleet()[agent].stays_for(time, world.elapsed());
     let best_that_stays_for = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
@@ -92,7 +94,7 @@ pub(super) fn place(
         }
         None => best,
     };
-    Some((agent, world.scheduler.fleet()[agent].room_for(demand).into()))
+    Some((agent, world.scheduler.fleet()[agent].room_for(demand).min(usable_count(agent)).into()))
 }
 
 /// Like [`place`], but considers only a task's preferred agent, if that will stay long enough.
@@ -109,11 +111,11 @@ pub(super) fn place_with_preferred_agent(
     // Ignore the preferred agent if it has been removed from the state since.
     let agent = world.scheduler.history(id, task).preferred_agent.filter(|agent| world.agents.get(*agent).is_some())?;
     let fleet = world.scheduler.fleet();
-    let room = fleet[agent].room_for(demand);
+    let run_time_max = world.scheduler.run_time_max(id, &world.jobs[id], task);
+    let room = fleet[agent].room_for(demand).min(usable_count(d, agent, demand, run_time_max));
     let is_usable = room > 0
         && fleet.meets(agent, demand)
         && fleet[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
-        && may_use(world, &d.withheld, agent, demand)
         && suits_job(d, (id, task), demand)(agent)
         && is_eligible(agent);
     is_usable.then_some((agent, room.into()))

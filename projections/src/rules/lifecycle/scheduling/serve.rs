@@ -1,10 +1,11 @@
 //! Serving the queue: new work and retries get agents in fair-share order.
 //!
-//! When shards do not fit, agents are withheld for them: work further back in line may not reserve anything there, or a
-//! stream of small shards would starve a large one. Prefetched shards may still use the idle CPUs.
+//! When shards do not fit, agents are withheld for them, or a stream of small shards would starve a large one. Work
+//! further back in line may only *backfill* those agents: it has to end in time, or use resources that will be spare.
 //!
-//! The search has no limit. Instead, each miss narrows it to the sizes that the remaining agents could still take, and
-//! the queue's index skips everything else.
+//! The search has no limit. Instead, each miss narrows it to the sizes that the agents could still take, and the
+//! queue's index skips everything else. The index knows nothing of time limits, though. So a pass tries only a limited
+//! number of tasks that turn out to be too long for backfilling, and then looks just for those that fit what is spare.
 //!
 //! Terms:
 //!
@@ -27,7 +28,7 @@ use crate::rules::base::decider::Decider;
 use crate::rules::base::jobs::startable_shards;
 use crate::rules::base::leases::{Assignment, agents_to_withhold};
 use crate::scheduler::{
-    FreeCapacity, JobWork, Passed, QueueEntry, QueuePosition, RequirementClass, Scheduler, ShardPosition,
+    FreeCapacity, JobWork, Passed, QueueEntry, QueuePosition, RequirementClass, Scheduler, ShardPosition, Withheld,
 };
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
@@ -39,6 +40,8 @@ const BATCHES_MAX: u64 = 256;
 /// A pass leaves a job's other retries once this many that await a verdict have found no agent. Each of them
 /// costs a search, and they wait for the same few agents.
 const UNPLACED_CHECKS_MAX: u32 = 64;
+/// After this many misses in one requirement class, a pass stops looking for tasks that end in time to backfill.
+const BACKFILL_MISSES_MAX: usize = 128;
 
 /// What one pass over the queue has learned about one requirement class (a demand without its size). Agents only get
 /// fuller during a pass, so this stays valid.
@@ -54,6 +57,8 @@ struct SearchState {
     resume_at: BTreeMap<(JobId, QueueEntry), ShardPosition>,
     /// How often that has happened to each job.
     miss_counts: BTreeMap<JobId, u32>,
+    /// The sum of `miss_counts`.
+    miss_count: usize,
 }
 
 impl SearchState {
@@ -65,6 +70,7 @@ impl SearchState {
     /// else with the next entry.
     fn record_miss(&mut self, missed: QueuePosition, resume_at: Option<ShardPosition>) {
         *self.miss_counts.entry(missed.job).or_default() += 1;
+        self.miss_count += 1;
         if let Some(position) = resume_at {
             self.resume_at.insert((missed.job, missed.entry), position);
         } else {
@@ -142,7 +148,7 @@ enum Offer {
     /// Leases of `batch_size` shards each, which start with `shards`.
     Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
     /// No agent has room for this size, so these agents are kept free for it.
-    Withhold { agents: Vec<AgentId>, size: Resources, resume_at: Option<ShardPosition> },
+    Withhold { agents: Vec<(AgentId, Withheld)>, size: Resources, resume_at: Option<ShardPosition> },
     /// The queue entry has no shard that can start now.
     Nothing,
 }
@@ -160,7 +166,7 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     if !is_complete || d.world.batch.index != index_before_cut_in {
         // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
         // the queue, and withholds them again when it reaches those shards.
-        d.withheld.retain(|id| !withheld_for_queue.contains(id));
+        d.withheld.retain(|id, _| !withheld_for_queue.contains_key(id));
         pass(d, Scope::Everything);
     }
 }
@@ -201,14 +207,23 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
                 }
                 d.withheld.extend(agents);
                 search.record_miss(next, resume_at);
-                // From now on, skip all sizes that the remaining agents cannot take.
-                let demand = &d.world.scheduler.queue().requirement_classes()[class];
-                search.free_capacity = d.world.scheduler.fleet().free_capacity(demand, &d.withheld, &search.blocked);
+                narrow(d, search, class);
             }
             Offer::Nothing => search.passed.add(next),
         }
     }
     true
+}
+
+/// Makes a search skip all sizes that the agents cannot take any more.
+fn narrow(d: &Decider<'_>, search: &mut SearchState, class: RequirementClass) {
+    let scheduler = &d.world.scheduler;
+    let demand = &scheduler.queue().requirement_classes()[class];
+    // Only tasks need consent, and only they have time limits.
+    let tries_time_limits =
+        demand.consent.is_some() && search.miss_count <= scheduler.search_limit(BACKFILL_MISSES_MAX);
+    let earliest_end = if tries_time_limits { Some(d.world.elapsed()) } else { None };
+    search.free_capacity = scheduler.fleet().free_capacity(demand, &d.withheld, &search.blocked, earliest_end);
 }
 
 /// Assigns shards, and tells the cursor if their job is now waiting with a new requirement class.
@@ -342,10 +357,11 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueE
     let stays = |agent| world.scheduler.fleet()[agent].stays_for(stay_min, world.elapsed());
     // Retries that need a longer-lived agent can wait for days, so skip the whole entry if there is no such agent.
     // The query asks for a single agent that stays, whatever the shard's size and whichever sizes are blocked.
-    if stay_min.0 > 0
-        && world.scheduler.fleet().closest_to_room(&demand.requirement_class(), 1, &[], 1, stays).is_empty()
-    {
-        return Offer::Nothing;
+    if stay_min.0 > 0 {
+        let (agents, _) = world.scheduler.fleet().large_enough(&demand.requirement_class(), &[], 1, stays);
+        if agents.is_empty() {
+            return Offer::Nothing;
+        }
     }
 
     // `alike` yields the first retry, and those directly after it that can share its assignment.
@@ -390,6 +406,6 @@ fn assignment_key<'a>(job: &Job, work: &'a JobWork, shard: ShardIndex) -> impl P
     let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
     let reports = history.reports.iter().map(|report| (report.agent(), report.kind, report.attempt_count));
     let choice_of_agent = (avoids_until, history.preferred_agent, Vec::from_iter(reports), &history.failed_attempts);
-    let needs = (job.time_limit(shard), work.demand(job, shard).resources());
+    let needs = (job.time_limit(shard), work.time_left(job, shard), work.demand(job, shard).resources());
     (attempt_numbers, choice_of_agent, needs)
 }

@@ -1,0 +1,173 @@
+//! Keeping agents free for a large shard, and using them meanwhile.
+//!
+//! A shard that needs 50 CPUs would never start if every CPU that came free went to the next small task. So when the
+//! shard that is first in line fits nowhere, the scheduler *withholds* an agent for it. Leaving that agent's free CPUs
+//! idle would waste them, possibly for days. Other work may therefore *backfill* the agent, as long as it does not
+//! delay the large shard. This is EASY backfilling (Lifka, 1995), applied to each agent.
+//!
+//! Every lease has a *planned end*, which follows from its task's time limit. From those, the scheduler works out the
+//! large shard's *planned start* on the agent, and the resources that will be *spare* even then. Other work may start
+//! now if its time limit ends by the planned start, or if it fits into the spare resources.
+//!
+//! # Example
+//!
+//! An agent has 72 CPUs. A task that uses 50 of them may run until 18:00, and a task that needs 60 is first in line.
+//! The planned start is 18:00, and 12 CPUs will be spare. At noon, 22 CPUs are free.
+//!
+//! * A task of 20 CPUs with a limit of 4 hours starts, because it ends before 18:00.
+//! * A task of 10 CPUs with a limit of 3 days could start instead, because it fits into the 12 spare CPUs.
+//! * A task of 20 CPUs with a limit of 3 days waits.
+//!
+//! # Invariants
+//!
+//! Plans are not stored. Each event batch makes them again, and the large shard's planned start never moves back:
+//!
+//! * Backfilling an agent does not change the planned start on that agent.
+//! * The agents with the earliest planned starts are withheld, so the choice changes only for an earlier start.
+//! * A lease's planned end is fixed when it is granted. If its task takes long to download or has its limit raised,
+//!   the large shard waits for that task, but no further work gets to use the delay.
+//!
+//! The second point needs the search to see every suitable agent that has room. If there are too many for that,
+//! backfilling could push an agent out of the search's view. The emptiest agents are then withheld entirely.
+
+use super::{Grant, Scheduler};
+use crate::demand::Demand;
+use crate::jobs::Job;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, Resources, ShardIndex};
+
+/// A whole GPU, in the thousandths in which GPUs are counted.
+const GPU_PERMILLE: u32 = 1000;
+
+/// The agents that are being kept free in one event batch.
+pub type WithheldAgents = BTreeMap<AgentId, Withheld>;
+
+/// What an agent is being kept free for, and what other work may use meanwhile.
+#[derive(Clone, Copy, Debug)]
+pub enum Withheld {
+    /// Other work may reserve nothing.
+    Entirely,
+    /// Other work may backfill the agent.
+    Until(Plan),
+}
+
+/// When waiting shards can start on one agent, if its leases last until their planned ends.
+#[derive(Clone, Copy, Debug)]
+pub struct Plan {
+    /// What each of the waiting shards needs on this agent.
+    needed: Resources,
+    /// The number of those shards.
+    count: u64,
+    /// When the first of them can start.
+    pub start: Elapsed,
+    /// What is left at that time, beside as many of the shards as can start then.
+    spare: Resources,
+}
+
+impl Withheld {
+    /// Returns how many leases that each reserve `each` may be granted now. `end` is their planned end, if they have a
+    /// time limit.
+    pub(crate) fn backfill_count(&self, each: Resources, end: Option<Elapsed>) -> u32 {
+        match self {
+            Withheld::Entirely => 0,
+            Withheld::Until(plan) if end.is_some_and(|end| end <= plan.start) => u32::MAX,
+            Withheld::Until(plan) => plan.spare.count_of(each),
+        }
+    }
+
+    /// Returns the largest size that could backfill the agent, given the same `end`.
+    pub(super) fn backfill_size(&self, end: Option<Elapsed>) -> Resources {
+        match self {
+            Withheld::Entirely => Resources::NONE,
+            Withheld::Until(plan) if end.is_some_and(|end| end <= plan.start) => Resources::MAX,
+            Withheld::Until(plan) => plan.spare,
+        }
+    }
+}
+
+impl Scheduler {
+    /// Returns the longest time for which a task's next attempt may run, including its grace period. Shards of built-in
+    /// kinds have no such limit.
+    pub(crate) fn run_time_max(&self, id: JobId, job: &Job, shard: ShardIndex) -> Option<DurationMs> {
+        let grace_period = job.tasks()?.policy.metering.grace_period;
+        let time_left = self.work(id)?.time_left(job, shard)?;
+        Some(DurationMs(time_left.0.saturating_add(grace_period.0)))
+    }
+
+    /// Chooses the eligible agents to keep free for `count` shards that do not fit now.
+    ///
+    /// `blocked` and `seen_max` limit the search, as in [`Fleet::large_enough`](super::Fleet::large_enough).
+    pub(crate) fn withhold(
+        &self,
+        (demand, count): (&Demand, u64),
+        blocked: &[Resources],
+        seen_max: usize,
+        is_eligible: impl Fn(AgentId) -> bool,
+    ) -> Vec<(AgentId, Withheld)> {
+        let (agents, has_seen_all) = self.fleet.large_enough(demand, blocked, seen_max, is_eligible);
+        // A short shard reserves nothing, but still needs its size in order to run.
+        let needed_on = |agent: AgentId| self.fleet[agent].reservation_for(demand).at_least(demand.resources());
+        let mut withheld = Vec::new();
+        for agent in agents {
+            let plan = || self.plan(agent, needed_on(agent), count);
+            withheld.push((agent, if has_seen_all { Withheld::Until(plan()) } else { Withheld::Entirely }));
+        }
+        // Without plans, the agents that have reserved the least come first. They only get emptier, so later batches
+        // choose them again.
+        withheld.sort_by_cached_key(|(agent, withheld)| match withheld {
+            Withheld::Until(plan) => (plan.start, Resources::NONE, *agent),
+            Withheld::Entirely => (Elapsed::default(), self.fleet[*agent].reserved, *agent),
+        });
+
+        // Keep only as many agents as it takes to hold `count` shards.
+        let mut unplaced_count = count;
+        withheld.retain(|(agent, _)| {
+            let is_needed = unplaced_count > 0;
+            let held_count = self.fleet[*agent].capacity.count_of(needed_on(*agent));
+            unplaced_count = unplaced_count.saturating_sub(held_count.into());
+            is_needed
+        });
+        withheld
+    }
+
+    /// Brings the plan for an agent up to date after the agent has been backfilled.
+    pub(crate) fn replan(&self, agent: AgentId, withheld: &mut Withheld) {
+        if let Withheld::Until(plan) = withheld {
+            *plan = self.plan(agent, plan.needed, plan.count);
+        }
+    }
+
+    /// Works out when the first of `count` shards can start on an agent that is large enough for one.
+    fn plan(&self, agent: AgentId, needed: Resources, count: u64) -> Plan {
+        let capacity = self.fleet[agent].capacity;
+        let grants = self.leases.of(agent);
+        // Resources come free only when a reservation ends. The first entry stands for a shard that fits already.
+        let mut times = alloc::vec![Elapsed::default()];
+        times.extend(grants.iter().filter(|grant| grant.reserved != Resources::NONE).map(|grant| grant.planned_end));
+        times.sort_unstable();
+        let too_early_count = times.partition_point(|time| !free_at(*time, capacity, grants).covers(needed));
+        let start = times[too_early_count.min(times.len() - 1)];
+
+        let free = free_at(start, capacity, grants);
+        let starting_count = count.min(free.count_of(needed).into());
+        let mut spare = free.minus(needed.times(starting_count));
+        // A share of a GPU could be placed on the GPU that the waiting shard needs, so only whole GPUs are spare.
+        if needed.gpu_permille > 0 {
+            spare.gpu_permille -= spare.gpu_permille % GPU_PERMILLE;
+        }
+        Plan { needed, count, start, spare }
+    }
+}
+
+/// Returns what is free on an agent at `time`, if its leases last until their planned ends. Of the GPUs, it counts only
+/// as much as one shard could get.
+fn free_at(time: Elapsed, capacity: Resources, grants: &[Grant]) -> Resources {
+    let mut free = capacity;
+    let mut gpu_load = GpuLoad::default();
+    for grant in grants.iter().filter(|grant| grant.planned_end > time && grant.active_count() > 0) {
+        free = free.minus(grant.reserved.times(grant.active_count()));
+        gpu_load.add(grant.gpus, grant.reserved);
+    }
+    Resources { gpu_permille: gpu_load.largest_fit_permille(capacity), ..free }
+}

@@ -1,0 +1,13 @@
+//! Long tasks that compete for a busy fleet: how well backfill uses the machines.
+
+pub mod backfill;
+mod easy;
+mod fleet;
+
+/// A task as its user submits it, and how long it really takes.
+#[derive(Clone, Copy, Debug)]
+struct Task {
+    cpus: u32,
+    limit_s: u64,
+    run_s: u64,
+}
