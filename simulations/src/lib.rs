@@ -77,7 +77,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 40] = [
+pub const WORKLOADS: [&str; 41] = [
     "wide-area network",
     "task moved",
     "summary read",
@@ -93,6 +93,7 @@ pub const WORKLOADS: [&str; 40] = [
     "task undecided",
     "task preempted",
     "preemption refused",
+    "task preempted for a share",
     "task checkpointed",
     "phase observed",
     "dependent job started",

@@ -230,6 +230,7 @@ impl Inner {
                     RequeueReason::TaskFailed => trace.count_workload("task retried"),
                     RequeueReason::Probed => trace.count_workload("failure probed"),
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
+                    RequeueReason::PreemptedForShare => trace.count_workload("task preempted for a share"),
                     RequeueReason::PreemptedTooOften => trace.count_workload("preemption refused"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),
                     RequeueReason::HeldBack => trace.count_workload("shard held back"),

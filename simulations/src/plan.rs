@@ -230,6 +230,11 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// Returns whether the hub preempts tasks for a fair share. The wait for that is at most a second.
+    pub fn has_preemption(&self) -> bool {
+        self.seed % 2 == 1
+    }
+
     /// Returns whether the project is unlimited, and starts without credits.
     pub fn is_unlimited(&self) -> bool {
         self.seed % 3 == 2

@@ -71,6 +71,10 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
     if let Some(limit) = plan.search_limit {
         admin(cluster, "searches", SearchesLimited { limit }.into()).await?;
     }
+    if plan.has_preemption() {
+        let setting = forge_event::SchedulingChanged { preempt_after: Some(DurationMs(plan.seed % 3 * 500)) };
+        admin(cluster, "preemption", setting.into()).await?;
+    }
     let retirement = RetentionChanged { retire_after: plan.retire_after_ms.map(DurationMs), period: None };
     admin(cluster, "retirement", retirement.into()).await?;
     admin(

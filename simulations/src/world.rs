@@ -191,6 +191,9 @@ fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace
         clients.spawn(Client::new(plan.clients + 4, plan, surroundings).run_verified());
         clients.spawn(Client::new(plan.clients + 6, plan, surroundings).run_watcher());
         clients.spawn(Client::new(plan.clients + 7, plan, surroundings).run_in_place());
+        if plan.has_preemption() {
+            clients.spawn(Client::new(plan.clients + 8, plan, surroundings).run_rivals());
+        }
     }
     if plan.has_blob_quota {
         clients.spawn(Client::new(plan.clients + 5, plan, surroundings).run_quota());

@@ -133,6 +133,7 @@ pub fn routes(node: Node) -> Router {
         .route("/jobs/{id}/receipt", get(pages::files::job_receipt))
         .route("/jobs/{id}/shards", get(pages::shard_list::show))
         .route("/jobs/{id}/shards/{number}", get(pages::shard::show))
+        .route("/jobs/{id}/shards/{number}/attempts/{attempt}", get(pages::assignment::show))
         .route("/jobs/{id}/images/{section}/{panel}", get(pages::result::image))
         .route("/jobs/{id}/tasks", get(pages::command::task::find))
         .route("/jobs/{id}/tasks.csv", get(pages::command::tasks::csv))

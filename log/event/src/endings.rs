@@ -90,6 +90,9 @@ endings! {
     Shortage = "shortage":                     Agent,   Shortages,   Provider, Elsewhere;
     /// The agent lacked something that its other shards were using, and gets fewer for a while.
     HeldBack = "held_back":                    Hub,     Unlimited,   Nobody,   AtOnce;
+
+    /// The hub stopped the task, so that someone else could have their fair share.
+    PreemptedForShare = "preempted_for_share": Nobody,  Unlimited,   Client,   AtOnce;
 }
 
 /// The consequences of one way in which an attempt can end.
@@ -209,7 +212,18 @@ impl RequeueReason {
     /// Returns whether a task's attempt produced an accepted result, after which the task nevertheless runs again.
     pub fn follows_result(self) -> bool {
         use RequeueReason::*;
-        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | Compared | OverQuota)
+        matches!(
+            self,
+            TaskFailed
+                | OutOfMemory
+                | Unbatched
+                | Preempted
+                | Checkpointed
+                | Probed
+                | Compared
+                | OverQuota
+                | PreemptedForShare
+        )
     }
 
     /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.

@@ -340,4 +340,6 @@ events! { |e, index|
     NodeInviteRevoked Fact(OperateCluster) "node.invite_revoked" { json(fields) }
     ClusterDeclared Fact "cluster.declared" { json(fields) }
     ClusterFormed Fact "cluster.formed" { json(fields) }
+    SchedulingChanged Fact(OperateCluster) "scheduling.changed" { json(fields) }
+    PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) json(fields) }
 }

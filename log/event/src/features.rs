@@ -18,6 +18,8 @@ impl Features {
     pub const VERIFY: &str = "verify";
     /// What an agent advertises if it accepts no tasks but verified ones. No job needs it.
     pub const VERIFY_ONLY: &str = "verify-only";
+    /// What an agent advertises if it can stop a single task on the hub's order. No job needs it.
+    pub const PREEMPT: &str = "preempt";
 
     /// Returns the name of an adapter version.
     pub fn adapter(kind: &str, version: u16) -> String {

@@ -32,6 +32,7 @@ crate::named! {
         Pools = "pools",
         /// Finding the time of the next decision. Suspending any other step suspends this one too.
         Timers = "timers",
+        Preemption = "preemption",
     }
 }
 

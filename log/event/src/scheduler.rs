@@ -7,7 +7,7 @@ use crate::id::{AgentId, AttemptNumber, Epoch, EventIndex, JobId, LeaseId, Shard
 use crate::named;
 use crate::results::Checks;
 use crate::runs::Runs;
-use crate::time::Timestamp;
+use crate::time::{DurationMs, Timestamp};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -112,6 +112,39 @@ pub struct MoveRequested {
 }
 
 impl MoveRequested {
+    /// Returns the lease of the attempt that the event is about.
+    pub fn lease(&self) -> LeaseId {
+        LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }
+    }
+}
+
+/// An operator changed the scheduler's settings.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct SchedulingChanged {
+    /// How long a task of someone below their fair share may wait before other tasks are stopped for it. `None` turns
+    /// preemption off.
+    pub preempt_after: Option<DurationMs>,
+}
+
+impl SchedulingChanged {
+    pub const PREEMPT_AFTER_MAX: DurationMs = DurationMs(30 * 86_400_000);
+}
+
+/// The scheduler tells an agent to stop a task, so that someone else gets their fair share. The lease stays live until
+/// the agent delivers the task's result.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct PreemptionOrdered {
+    pub job: JobId,
+    pub agent: AgentId,
+    pub shard: ShardIndex,
+    pub attempt: AttemptNumber,
+    /// The job that gets the task's resources.
+    pub for_job: JobId,
+    /// The waiting shard of that job. Several tasks may be stopped for the same one.
+    pub for_shard: ShardIndex,
+}
+
+impl PreemptionOrdered {
     /// Returns the lease of the attempt that the event is about.
     pub fn lease(&self) -> LeaseId {
         LeaseId { job: self.job, shard: self.shard, attempt: self.attempt }

@@ -57,6 +57,8 @@ pub enum Remedy {
     LengthenAgents,
     /// Let the program save its state when it is interrupted.
     SaveCheckpoints,
+    /// Let the hub stop the tasks of people who are above their fair share.
+    EnablePreemption,
     /// Run a pool whose machines meet the job's requirements.
     AdaptPool,
     /// Run a job in a copy of its folder, instead of in place.

@@ -3,15 +3,18 @@
 //! A *demand* is what a shard requires of its agent, and each requirement in it is a *condition* with a filter of its
 //! own. An agent is *avoided* if it meets the demand, but the rules object to giving it this shard.
 
-use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, Why};
+use super::{AGENTS_MAX, AgentVerdict, Reason, Remedy, Step, Verdict, Why};
 use super::{Audience, Explainer};
 use crate::agents::Agent;
 use crate::demand::Demand;
-use crate::rules::objections;
+use crate::rules::{could_make_room, objections};
 use crate::scheduler::{Condition, Refusal, Stop, Test};
+use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::states::Mismatch;
+use forge_contract::units::span;
+use forge_event::RequeueReason::PreemptedForShare;
 use forge_event::{AgentId, ShardId};
 
 /// Whether an agent that meets a shard's demand could be given the shard now.
@@ -45,8 +48,37 @@ impl Explainer<'_> {
         (why.funnel, why.agents) = self.funnel(id, &demand, audience);
         // The requirements to relax go before the suggestions that the reason already has.
         why.suggestions.splice(..0, self.suggestions(&job.submitted.requirements, &demand));
-        if matches!(why.code, NoFreeCpu | BehindOtherJobs | BehindOtherProjects) && self.are_gpus_fragmented(&demand) {
+        if matches!(why.code, NoFreeCpu | BehindOtherJobs | BehindOtherProjects) {
+            self.add_outlook(why, id, &demand);
+        }
+    }
+
+    /// Adds who is using the agents that a shard waits for, how long that can take, and whether preemption would help.
+    fn add_outlook(&self, why: &mut Why, id: ShardId, demand: &Demand) {
+        if self.are_gpus_fragmented(demand) {
             why.headline += super::FRAGMENTED_GPUS;
+        }
+        why.holders = self.holders(id);
+        let work = self.scheduler.work(id.job).expect("the shard is pending");
+        if work.next_shard() != Some(id.shard) {
+            return;
+        }
+        why.latest_start = self.latest_start(id.job);
+        let last_attempt = work.history(id.shard).reports.including_excused().iter().map(|report| &report.ended);
+        if last_attempt.max_by_key(|ended| ended.lease.attempt).is_some_and(|ended| ended.reason == PreemptedForShare) {
+            why.headline += ". The task was preempted so that someone else could have their fair share";
+        }
+        let preemptions = self.scheduler.preemptions();
+        if preemptions.orders().any(|(_, order)| order.for_job == id.job) {
+            why.headline += ". Other tasks are being stopped to make room for it";
+        } else if could_make_room(self, id.job) {
+            why.headline += ". The job's owner is below their fair share";
+            match preemptions.after {
+                Some(after) => {
+                    why.headline += &format!(", so other tasks are stopped once it has waited {}", span(after.0))
+                }
+                None => why.suggestions.push(Remedy::EnablePreemption),
+            }
         }
     }
 

@@ -4,19 +4,23 @@
 //! order of projects and jobs. `forge-api` defines their JSON form.
 
 mod agent;
+mod assignment;
 mod credits;
 mod funnel;
 mod job;
 mod outage;
+mod outlook;
 pub mod reuse;
 mod shard;
 mod suggestions;
 mod supply;
 mod waiting;
 
+pub use assignment::{AssignmentExplanation, ComparedAgent, Unexplained, assignment};
 pub use forge_contract::message;
 pub use forge_contract::states::{Reason, Verdict};
 pub use outage::Outage;
+pub use outlook::Holder;
 pub use supply::{Supplies, Supply};
 pub use waiting::JOB_WAITING_REASONS;
 
@@ -108,6 +112,10 @@ pub struct Explanation {
     /// Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
     pub suggestions: Vec<Remedy>,
+    /// If a shard waits because its agents are busy, who is using them. The caller decides who may be named.
+    pub holders: Vec<Holder>,
+    /// In that case, when the job's next shard should start at the latest, if that can be told.
+    pub latest_start: Option<Timestamp>,
     /// `None` for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
 }
@@ -141,7 +149,7 @@ impl core::ops::Deref for Explainer<'_> {
 
 impl Explainer<'_> {
     fn explanation(&self, subject: impl Display, state: &'static str, why: Why) -> Explanation {
-        let Why { code, since, headline, funnel, agents, suggestions, .. } = why;
+        let Why { code, since, headline, funnel, agents, suggestions, holders, latest_start, .. } = why;
         Explanation {
             subject: subject.to_string(),
             as_of_index: self.head.events,
@@ -152,6 +160,8 @@ impl Explainer<'_> {
             funnel,
             agents,
             suggestions,
+            holders,
+            latest_start,
             cost: None,
         }
     }
@@ -168,12 +178,24 @@ pub struct Why {
     since: Option<EventIndex>,
     funnel: Vec<Step>,
     agents: Vec<AgentVerdict>,
+    holders: Vec<Holder>,
+    latest_start: Option<Timestamp>,
 }
 
 impl Why {
     fn new(code: Reason, since: impl Into<Option<EventIndex>>, headline: impl Into<String>) -> Why {
-        let (funnel, agents, suggestions) = Default::default();
-        Why { code, since: since.into(), headline: headline.into(), funnel, agents, suggestions, next_shard: None }
+        let (funnel, agents, suggestions, holders) = Default::default();
+        Why {
+            code,
+            since: since.into(),
+            headline: headline.into(),
+            funnel,
+            agents,
+            suggestions,
+            holders,
+            latest_start: None,
+            next_shard: None,
+        }
     }
 
     fn suggesting(mut self, remedies: impl IntoIterator<Item = Remedy>) -> Why {

@@ -110,6 +110,9 @@ impl Explainer<'_> {
             ),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
+        if self.scheduler.preemptions().is_ordered(lease) {
+            why.headline += ". It is being stopped so that someone else can have their fair share, and will run again";
+        }
         if audience.sees_agents()
             && let Some(record) = self.agents.get(agent)
         {

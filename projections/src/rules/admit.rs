@@ -124,6 +124,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
 
         Event::SearchesLimited(_) => Ok(()),
+        Event::SchedulingChanged(e) => super::lifecycle::scheduling::preemption::admit_setting(e),
         Event::LeasesRenewed(e) => {
             world.agents.require_session(e.agent, e.epoch)?;
             world.scheduler.admit_renewal(e, &world.cluster, at)

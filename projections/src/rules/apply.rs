@@ -173,6 +173,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.scheduler.reserve_prefetched_tasks(e.agent, &world.jobs);
         }
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
+        Event::SchedulingChanged(e) => world.scheduler.set_preempt_after(e.preempt_after, now.elapsed),
+        Event::PreemptionOrdered(e) => scheduling::preemption::ordered(world, e),
         Event::MoveRequested(e) => scheduling::moves::requested(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
         Event::AttemptLogged(e) => world.scheduler.keep_attempt_log(e),

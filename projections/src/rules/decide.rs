@@ -4,6 +4,7 @@
 //! because it has panicked. `d.defer_if` asks for another batch at once, for work that this batch leaves undone.
 
 use super::base::decider::{Agenda, Decider};
+use super::base::inquiry::Inquiry;
 use super::base::{agents, payments, recall};
 use super::lifecycle::{jobs, outages, results, scheduling, trust};
 use super::{builtin, task_leases, tasks};
@@ -11,6 +12,7 @@ use crate::adapter::Adapters;
 use crate::tenants::next_midnight;
 use crate::world::World;
 use alloc::vec::Vec;
+use core::cell::RefCell;
 use forge_event::limits::SEGMENT_EVENTS;
 use forge_event::{DurationMs, Event, EventIndex, Step, Timestamp};
 
@@ -18,8 +20,13 @@ use forge_event::{DurationMs, Event, EventIndex, Step, Timestamp};
 const POLL_INTERVAL: DurationMs = DurationMs(100);
 
 /// Derives the decisions of the current batch in a fixed order, applying each one at once.
-pub(super) fn decide(world: &mut World, agenda: &mut Agenda, adapters: &dyn Adapters) -> Vec<Event> {
-    let mut decider = Decider::new(world, agenda, adapters);
+pub(super) fn decide(
+    world: &mut World,
+    agenda: &mut Agenda,
+    adapters: &dyn Adapters,
+    inquiry: Option<&RefCell<Inquiry>>,
+) -> Vec<Event> {
+    let mut decider = Decider::new(world, agenda, adapters, inquiry);
     let d = &mut decider;
     record_format_change(d);
     d.step(Step::StateDigests, record_roots);
@@ -60,6 +67,7 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
     d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
     d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);
+    d.step(Step::Preemption, scheduling::preemption::expire_ignored);
     d.step(Step::TaskRetries, tasks::rows::requeue_reruns);
     d.step(Step::Readmission, tasks::consequences::readmit_due);
     d.step(Step::TaskRetries, tasks::verdicts::settle);
@@ -92,6 +100,7 @@ fn assign_work(d: &mut Decider<'_>) {
     // An agent that has reconnected gets its running attempts back before the queue can give those tasks to another.
     task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
+        d.step(Step::Preemption, scheduling::entitled::serve);
         // Spot checks and speculative attempts have no place in the queue. `serve_queue` runs this closure before it
         // assigns any shard for the first time, so that new work cannot starve them.
         scheduling::serve::serve_queue(d, |d| {
@@ -105,6 +114,8 @@ fn assign_work(d: &mut Decider<'_>) {
     d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
     d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
     d.step(Step::Pools, super::pools::decide);
+    // This follows the pools, so that no task is stopped for work that is about to get a new machine.
+    d.step(Step::Preemption, scheduling::preemption::preempt);
     payments::forfeit_holdback(d);
 }
 

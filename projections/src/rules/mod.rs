@@ -53,7 +53,9 @@ mod upgrades;
 mod users;
 
 pub use base::candidates::Objection;
+pub(crate) use base::candidates::candidates;
 pub use base::decider::Agenda;
+pub(crate) use base::inquiry::{Findings, Placement, Preference, Turn};
 pub(crate) use base::unmet_requirement::UnmetRequirement;
 pub(crate) use builtin::pricing::{stage_cost, stage_price};
 pub use deletion::undeletable;
@@ -64,6 +66,7 @@ pub use lifecycle::jobs::admit::{
 };
 pub use lifecycle::jobs::dependencies::{check_dependency, require_ordinary};
 pub use lifecycle::scheduling::objections::objections;
+pub(crate) use lifecycle::scheduling::preemption::could_make_room;
 pub(crate) use tasks::escrow::Escrow;
 pub use tasks::escrow::UNOBSERVED_TIME_MAX;
 pub use upgrades::{Incompatible, leader_started};
@@ -268,7 +271,24 @@ impl World {
 
     /// Derives and applies the decisions of the current batch. `agenda` is replaced, and does not affect them.
     pub fn decide(&mut self, agenda: &mut Agenda, adapters: &dyn Adapters) -> Vec<Event> {
-        decide::decide(self, agenda, adapters)
+        decide::decide(self, agenda, adapters, None)
+    }
+
+    /// Decides a recorded batch that follows this state once more. Returns the decisions, and what led up to the one at
+    /// `index` if that is an assignment.
+    pub(crate) fn inquire(
+        mut self,
+        batch: &EventBatch,
+        index: EventIndex,
+        adapters: &dyn Adapters,
+    ) -> (Vec<Event>, Option<Findings>) {
+        self.begin_batch(batch.clocks(), batch.salt);
+        for fact in &batch.facts {
+            self.apply(fact.origin.as_ref(), &fact.event, adapters);
+        }
+        let inquiry = core::cell::RefCell::new(base::inquiry::Inquiry::about(index));
+        let decisions = decide::decide(&mut self, &mut Agenda::default(), adapters, Some(&inquiry));
+        (decisions, inquiry.into_inner().findings)
     }
 
     /// Returns when [`World::decide`] next has something to do in the absence of new facts, or `None` for never.

@@ -32,10 +32,10 @@
 
 use super::{Grant, Scheduler};
 use crate::demand::Demand;
-use crate::jobs::Job;
+use crate::jobs::{Job, Jobs};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, Resources, ShardIndex};
+use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, GpuSet, JobId, Resources, ShardIndex};
 
 /// A whole GPU, in the thousandths in which GPUs are counted.
 const GPU_PERMILLE: u32 = 1000;
@@ -106,8 +106,7 @@ impl Scheduler {
         is_eligible: impl Fn(AgentId) -> bool,
     ) -> Vec<(AgentId, Withheld)> {
         let (agents, has_seen_all) = self.fleet.large_enough(demand, blocked, seen_max, is_eligible);
-        // A short shard reserves nothing, but still needs its size in order to run.
-        let needed_on = |agent: AgentId| self.fleet[agent].reservation_for(demand).at_least(demand.resources());
+        let needed_on = |agent: AgentId| self.fleet[agent].needed_for(demand);
         let mut withheld = Vec::new();
         for agent in agents {
             let plan = || self.plan(agent, needed_on(agent), count);
@@ -140,16 +139,9 @@ impl Scheduler {
 
     /// Works out when the first of `count` shards can start on an agent that is large enough for one.
     fn plan(&self, agent: AgentId, needed: Resources, count: u64) -> Plan {
-        let capacity = self.fleet[agent].capacity;
-        let grants = self.leases.of(agent);
-        // Resources come free only when a reservation ends. The first entry stands for a shard that fits already.
-        let mut times = alloc::vec![Elapsed::default()];
-        times.extend(grants.iter().filter(|grant| grant.reserved != Resources::NONE).map(|grant| grant.planned_end));
-        times.sort_unstable();
-        let too_early_count = times.partition_point(|time| !free_at(*time, capacity, grants).covers(needed));
-        let start = times[too_early_count.min(times.len() - 1)];
-
-        let free = free_at(start, capacity, grants);
+        let timetable = self.timetable_with(agent, |grant| grant.planned_end);
+        let start = timetable.earliest_start(needed);
+        let free = timetable.free_at(start);
         let starting_count = count.min(free.count_of(needed).into());
         let mut spare = free.minus(needed.times(starting_count));
         // A share of a GPU could be placed on the GPU that the waiting shard needs, so only whole GPUs are spare.
@@ -158,16 +150,77 @@ impl Scheduler {
         }
         Plan { needed, count, start, spare }
     }
+
+    /// Returns when an agent's reservations will end at the latest, including any time limits that have been raised.
+    pub(crate) fn timetable(&self, agent: AgentId, jobs: &Jobs) -> Timetable {
+        self.timetable_with(agent, |grant| {
+            let run_time = self.run_time_max(grant.job, &jobs[grant.job], grant.shards.0[0].first);
+            run_time.map_or(grant.planned_end, |time| grant.assigned_at.elapsed.after(time))
+        })
+    }
+
+    fn timetable_with(&self, agent: AgentId, end_of: impl Fn(&Grant) -> Elapsed) -> Timetable {
+        let grants = self.leases.of(agent).iter();
+        let reserving = grants.filter(|grant| grant.reserved != Resources::NONE && grant.active_count() > 0);
+        let entries = reserving.map(|grant| Entry {
+            end: end_of(grant),
+            reserved: grant.reserved.times(grant.active_count()),
+            gpus: grant.gpus,
+        });
+        let mut entries = Vec::from_iter(entries);
+        entries.sort_unstable_by_key(|entry| entry.end);
+        Timetable { capacity: self.fleet[agent].capacity, from: Elapsed::default(), entries }
+    }
 }
 
-/// Returns what is free on an agent at `time`, if its leases last until their planned ends. Of the GPUs, it counts only
-/// as much as one shard could get.
-fn free_at(time: Elapsed, capacity: Resources, grants: &[Grant]) -> Resources {
-    let mut free = capacity;
-    let mut gpu_load = GpuLoad::default();
-    for grant in grants.iter().filter(|grant| grant.planned_end > time && grant.active_count() > 0) {
-        free = free.minus(grant.reserved.times(grant.active_count()));
-        gpu_load.add(grant.gpus, grant.reserved);
+/// When the reservations on one agent end.
+pub(crate) struct Timetable {
+    capacity: Resources,
+    /// Nothing starts before this time.
+    from: Elapsed,
+    /// Sorted by their ends.
+    entries: Vec<Entry>,
+}
+
+struct Entry {
+    end: Elapsed,
+    reserved: Resources,
+    gpus: GpuSet,
+}
+
+impl Timetable {
+    /// Returns when a shard fits that the agent is large enough for. The time may be in the past.
+    pub fn earliest_start(&self, needed: Resources) -> Elapsed {
+        if self.free_at(self.from).covers(needed) {
+            return self.from;
+        }
+        // Resources come free only when a reservation ends.
+        let too_early_count = self.entries.partition_point(|entry| !self.free_at(entry.end).covers(needed));
+        self.entries.get(too_early_count).map_or(self.from, |entry| entry.end)
     }
-    Resources { gpu_permille: gpu_load.largest_fit_permille(capacity), ..free }
+
+    /// Adds a shard that fits at `start`. Later ones start no earlier.
+    pub fn add(&mut self, reserved: Resources, start: Elapsed, end: Elapsed) {
+        self.from = start;
+        self.entries.retain(|entry| entry.end > start);
+        let gpus = self.gpu_load_at(start).choose(self.capacity, reserved);
+        let position = self.entries.partition_point(|entry| entry.end < end);
+        self.entries.insert(position, Entry { end, reserved, gpus });
+    }
+
+    /// Returns what is free at `time`. Of the GPUs, it counts only as much as one shard could get.
+    fn free_at(&self, time: Elapsed) -> Resources {
+        let free = self.lasting_beyond(time).fold(self.capacity, |free, entry| free.minus(entry.reserved));
+        Resources { gpu_permille: self.gpu_load_at(time).largest_fit_permille(self.capacity), ..free }
+    }
+
+    fn gpu_load_at(&self, time: Elapsed) -> GpuLoad {
+        let mut load = GpuLoad::default();
+        self.lasting_beyond(time).for_each(|entry| load.add(entry.gpus, entry.reserved));
+        load
+    }
+
+    fn lasting_beyond(&self, time: Elapsed) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().rev().take_while(move |entry| entry.end > time)
+    }
 }

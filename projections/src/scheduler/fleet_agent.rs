@@ -202,6 +202,11 @@ impl FleetAgent {
         }
     }
 
+    /// Returns what has to be free for a shard to run. A short shard reserves nothing, but still needs its size.
+    pub(crate) fn needed_for(&self, demand: &Demand) -> Resources {
+        self.reservation_for(demand).at_least(demand.resources())
+    }
+
     /// Returns the number of shards with this demand that the agent can be given now, in one grant.
     pub(crate) fn room_for(&self, demand: &Demand) -> u32 {
         // Shards that reserve nothing are limited by the window, and all others by the free resources. `count_of`
@@ -274,10 +279,8 @@ impl FleetAgent {
     pub(super) fn compute_rank(&self, id: AgentId) -> Rank {
         // The delay is how full one more lease would make the window, in eighths, scaled by the agent's slowdown.
         let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
-        // In the penalty, 1.6% of failed attempts weigh as much as 64 ms of transfer time, and 10% of load as 1 ms.
-        let unreliability = u32::from(1000 - self.reliability_permille) / 16;
-        let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
-        let penalty = unreliability * 64 + transfer_ms.min(10_000) as u32 + u32::from(self.load_permille / 100);
+        let [unreliability, distance, load] = self.penalties();
+        let penalty = unreliability + distance + load;
         let delay = u8::try_from(delay).unwrap_or(u8::MAX);
         if !self.is_pooled {
             return (delay, penalty, id);
@@ -286,9 +289,17 @@ impl FleetAgent {
         // shutting down. So those with an idle CPU share one delay, and each idle CPU adds to their penalty. A pooled
         // agent that is full or slow ranks behind them.
         match self.capacity.cpus.saturating_sub(self.reserved.cpus + self.prefetched) {
-            idle_cpus @ 1.. if !self.is_slow() => (POOLED_DELAY, POOLED_PENALTY + unreliability * 64 + idle_cpus, id),
+            idle_cpus @ 1.. if !self.is_slow() => (POOLED_DELAY, POOLED_PENALTY + unreliability + idle_cpus, id),
             _ => (delay.max(POOLED_DELAY + 1), penalty, id),
         }
+    }
+
+    /// Returns the parts of the penalty in the agent's rank: for its failures, its link and its load. 1.6% of failed
+    /// attempts weigh as much as 64 ms of transfer time, and 10% of load as 1 ms.
+    pub(super) fn penalties(&self) -> [u32; 3] {
+        let unreliability = u32::from(1000 - self.reliability_permille) / 16 * 64;
+        let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
+        [unreliability, transfer_ms.min(10_000) as u32, u32::from(self.load_permille / 100)]
     }
 
     /// Discards the unpaid CPU time of an agent that has no tasks, so that it cannot bill for having been idle.

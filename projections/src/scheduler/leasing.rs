@@ -348,6 +348,7 @@ impl Scheduler {
             }
         });
         assert!(released.count == end.shards.count(), "only live leases can end");
+        self.end_preemptions(end.leases());
         // If agents have reported on any of the job's attempts, drop the reports on these. An attempt that stood for a
         // build of the job's software has also reserved memory for that build.
         if self.attempts.meter(end.job).count > 0 {

@@ -63,6 +63,7 @@ mod leasing;
 mod lifetimes;
 mod pending_work;
 mod placement;
+mod preemptions;
 mod queue;
 mod shards;
 mod shortages;
@@ -74,7 +75,7 @@ mod untouched;
 
 pub use attempts::{Attempts, Observed};
 pub(crate) use attempts::{Interrupted, Meter};
-pub(crate) use backfill::{Withheld, WithheldAgents};
+pub(crate) use backfill::{Timetable, Withheld, WithheldAgents};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::{Outvoted, Refusal};
@@ -86,6 +87,9 @@ pub use history::{FailedAttempts, History};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
 pub(crate) use pending_work::{EndedLease, FailureReport};
+pub(crate) use placement::{Comparison, OUTRANKED};
+pub use placement::{Cost, Dropped};
+pub use preemptions::{PreemptionOrder, Preemptions};
 pub(crate) use queue::{FreeCapacity, Passed, QueueEntry, QueuePosition, RequirementClass};
 pub(crate) use shards::ShardPosition;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
@@ -104,7 +108,9 @@ use crate::jobs::{EndedAttempt, Job, Jobs};
 use crate::judge::TrackRecords;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
+use forge_event::{
+    AgentId, Elapsed, EventIndex, JobId, ProjectId, Resources, Run, Runs, ShardIndex, ShardRequeued, UserId,
+};
 use pending_work::PendingWork;
 use placement::Locality;
 use queue::{Activity, Queue};
@@ -163,13 +169,15 @@ pub struct Scheduler {
     attempts: Attempts,
     #[serde(default)]
     starts: starts::Starts,
+    #[serde(default)]
+    preemptions: Preemptions,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
     #[serde(skip)]
     pending_work: PendingWork,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts; search_limit } except pending_work);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts, preemptions; search_limit } except pending_work);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -185,6 +193,22 @@ impl Scheduler {
     /// Returns all live leases.
     pub fn leases(&self) -> &Leases {
         &self.leases
+    }
+
+    /// Returns what an agent's leases are using: each grant, the size of its shards, and how many of them can be
+    /// running. Short shards reserve nothing, so the oldest of them count as one CPU each, as far as CPUs are free.
+    pub(crate) fn in_use(&self, agent: AgentId) -> impl Iterator<Item = (&Grant, Resources, u64)> {
+        let record = &self.fleet[agent];
+        let mut unreserved_cpus = u64::from(record.capacity.cpus.saturating_sub(record.reserved.cpus));
+        let uses = self.leases.of(agent).iter().map(move |grant| {
+            if grant.reserved != Resources::NONE {
+                return (grant, grant.reserved, grant.active_count());
+            }
+            let count = grant.active_count().min(unreserved_cpus);
+            unreserved_cpus -= count;
+            (grant, Resources::one_cpu(0), count)
+        });
+        uses.filter(|(.., count)| *count > 0)
     }
 
     /// Returns what is known about running and interrupted task attempts.
@@ -341,8 +365,12 @@ impl Scheduler {
     }
 
     /// Gives a job new work. The job gains no advantage from having been idle.
-    fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
-        change(self.work.get_mut(&id).expect("the job is unfinished and admitted"));
+    fn arrive(&mut self, id: JobId, job: &Job, now: Elapsed, change: impl FnOnce(&mut JobWork)) {
+        let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
+        if work.untouched().shard_count() == 0 {
+            work.queued_since = now;
+        }
+        change(work);
         self.list_entries(id, job, Activity::Arriving);
     }
 
@@ -355,13 +383,13 @@ impl Scheduler {
     }
 
     /// Queues the shards of a new stage for their first attempt.
-    pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex) {
-        self.arrive(id, job, |work| shards.iter().for_each(|run| work.add(job, *run, origin)));
+    pub(crate) fn queue_shards(&mut self, id: JobId, job: &Job, shards: &[Run], origin: EventIndex, now: Elapsed) {
+        self.arrive(id, job, now, |work| shards.iter().for_each(|run| work.add(job, *run, origin)));
     }
 
     /// Queues `all` shards of a job's first stage, except the tasks that it has taken over from an earlier job.
-    pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
-        self.arrive(id, job, |work| {
+    pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex, now: Elapsed) {
+        self.arrive(id, job, now, |work| {
             work.add(job, all, origin);
             for run in job.reused.tasks.0.iter() {
                 work.finish(job, *run);
@@ -450,6 +478,9 @@ impl Scheduler {
         // This remembers the time for the test above, in case the job is about to be topped up.
         work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
+        if !is_paused && activity == Activity::Arriving {
+            work.queued_since = now;
+        }
         self.list_entries(id, job, activity);
         // Only a job that can get new leases needs its slow attempts watched for speculative execution.
         if is_paused {

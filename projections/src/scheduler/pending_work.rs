@@ -47,6 +47,8 @@ pub(super) struct PendingWork {
     pub ended_leases: VecDeque<EndedLease>,
     pub lost_races: VecDeque<LostRace>,
     pub returned: Vec<(AgentId, LeaseId)>,
+    /// See [`Scheduler::vacated`].
+    pub vacated: Vec<(AgentId, JobId)>,
     /// The last job that had shards requeued, and the event that ended their leases.
     pub requeued: Option<(JobId, EventIndex)>,
     /// The agent whose results were accepted last, and how many of them this batch has accepted.

@@ -50,11 +50,13 @@
 //! * A wrong guess about a cache costs only time, because an agent downloads whatever it lacks.
 
 use super::Scheduler;
-use super::fleet_agent::Rank;
+use super::fleet_agent::{FleetAgent, Rank};
 use crate::collections::{CowMap, CowSet};
 use crate::demand::Demand;
 use crate::digest::impl_root;
 use crate::jobs::Job;
+use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Digest, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
@@ -73,6 +75,52 @@ const LOAD_PENALTY_PERMILLE: u64 = 500;
 /// The penalty for a region that has had all of the job's shards so far. It spreads a job over regions, so that the job
 /// carries on if one is cut off.
 const REGION_PENALTY_PERMILLE: u64 = 100;
+
+/// How the reasons begin that [`Scheduler::why_outranked`] gives.
+pub(crate) const OUTRANKED: &str = "ranked behind a like agent";
+
+/// What it would cost to give a shard to one agent. The module's introduction has the formula.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Cost {
+    /// The time until the agent has computed the shard, including its wait behind the agent's other leases.
+    pub run_us: u128,
+    pub latency_us: u32,
+    pub download_us: u64,
+    /// The share of the agent's CPUs that are in use.
+    pub load_permille: u16,
+    /// The share of the job's leases that have gone to the agent's region, scaled to the greatest penalty for that.
+    pub region_penalty_permille: u64,
+    pub reliability_permille: u16,
+}
+
+impl Cost {
+    /// Returns the expected time until the agent has the result, with its penalties.
+    pub fn total_ns(&self) -> u128 {
+        let total_us = self.run_us + u128::from(self.latency_us) + u128::from(self.download_us);
+        let load_penalty = u64::from(self.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
+        // Dividing by the reliability accounts for attempts that have to be repeated.
+        let factor_permille =
+            (1000 + load_penalty + self.region_penalty_permille) * 1000 / u64::from(self.reliability_permille.max(1));
+        // Microseconds times thousandths are nanoseconds.
+        total_us.max(1) * u128::from(factor_permille)
+    }
+}
+
+/// The filter that has removed a candidate before costs were compared.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Dropped {
+    HasGpus,
+    IsPooled,
+}
+
+/// What has become of one of the few agents that are compared for a shard.
+#[derive(Clone, Copy, Debug)]
+pub enum Comparison {
+    /// It was the only one left, so no cost was computed.
+    Unopposed,
+    Costed(Cost),
+    Dropped(Dropped),
+}
 
 /// Where inputs are cached and where each job's shards have gone.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
@@ -146,11 +194,14 @@ impl Locality {
 
 impl Scheduler {
     /// Returns the best agent for a shard of a job among those that have room and that `is_eligible`.
+    ///
+    /// `observe` is told what becomes of each candidate, possibly twice.
     pub(crate) fn best_agent(
         &self,
         (id, job, shard): (JobId, &Job, ShardIndex),
         demand: &Demand,
         is_eligible: impl Fn(AgentId) -> bool,
+        mut observe: impl FnMut(AgentId, Comparison),
     ) -> Option<AgentId> {
         let fleet = &self.fleet;
         // A candidate is a `Rank`, a tuple that ends with the agent's ID. Lower ranks are better.
@@ -167,7 +218,9 @@ impl Scheduler {
         if candidates.iter().any(|(.., id)| has_gpus(*id))
             && candidates.iter().any(|(.., id)| is_idle_without_gpus(*id))
         {
-            candidates.retain(|(.., id)| !has_gpus(*id));
+            for (.., id) in candidates.extract_if(.., |(.., id)| has_gpus(*id)) {
+                observe(id, Comparison::Dropped(Dropped::HasGpus));
+            }
         }
         // Choosing by expected time would spread work over a pool's machines, and none would become idle and shut down.
         // So drop the pooled agents other than the best-ranked idle one, unless their cache saves enough time.
@@ -176,16 +229,50 @@ impl Scheduler {
             && let Some(&(.., best_idle)) = candidates.iter().filter(is_idle).min()
         {
             let download_us_limit = self.download_us(job, shard, best_idle).saturating_sub(POOLED_SAVING_US_MIN);
-            candidates.retain(|&(.., id)| {
-                id == best_idle || !fleet[id].is_pooled || self.download_us(job, shard, id) < download_us_limit
-            });
+            let is_dropped = |id: AgentId| {
+                id != best_idle && fleet[id].is_pooled && self.download_us(job, shard, id) >= download_us_limit
+            };
+            for (.., id) in candidates.extract_if(.., |(.., id)| is_dropped(*id)) {
+                observe(id, Comparison::Dropped(Dropped::IsPooled));
+            }
         }
-        if let [(.., only)] = candidates[..] {
+        // An agent is listed twice if it is the best of its class and also has the input.
+        if let [(.., only), ref others @ ..] = candidates[..]
+            && others.iter().all(|(.., other)| *other == only)
+        {
+            observe(only, Comparison::Unopposed);
             return Some(only);
         }
-        let cost = |&(.., agent): &Rank| self.expected_cost((id, job, shard), agent);
-        let (.., best) = candidates.into_iter().min_by_key(|rank| (cost(rank), *rank))?;
+        let cost_and_rank = |rank @ (.., agent): Rank| {
+            let cost = self.expected_cost((id, job, shard), agent);
+            observe(agent, Comparison::Costed(cost));
+            (cost.total_ns(), rank)
+        };
+        let (_, (.., best)) = candidates.into_iter().map(cost_and_rank).min()?;
         Some(best)
+    }
+
+    /// Says why an eligible agent with room is not among the `candidates`: one of its class had a better rank.
+    pub(crate) fn why_outranked(&self, id: AgentId, candidates: impl Iterator<Item = AgentId>) -> String {
+        let agent = &self.fleet[id];
+        let class = agent.ready.map(|(class, _)| class);
+        let rivals = candidates.map(|rival| &self.fleet[rival]);
+        let rival =
+            rivals.filter(|rival| rival.ready.map(|(class, _)| class) == class).min_by_key(|rival| rival.rank());
+        let (Some((delay, penalty, _)), Some(rival)) = (agent.rank(), rival) else { return OUTRANKED.into() };
+        let (rival_delay, rival_penalty, _) = rival.rank().expect("a candidate has room");
+        let [own, other] = [agent, rival].map(FleetAgent::penalties);
+        let worst_part = (0..own.len()).max_by_key(|part| own[*part].saturating_sub(other[*part])).unwrap_or(0);
+        let cause = if agent.is_pooled {
+            "a pool's machines are filled one at a time"
+        } else if delay > rival_delay {
+            "it had more work, or was slower"
+        } else if penalty > rival_penalty {
+            ["it was less reliable", "it was further away", "it had a higher load"][worst_part]
+        } else {
+            "both were as good, and the other had enrolled first"
+        };
+        format!("{OUTRANKED}: {cause}")
     }
 
     /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
@@ -218,26 +305,23 @@ impl Scheduler {
         }
     }
 
-    /// Returns the expected time until an agent has the result of one more shard, with penalties, in nanoseconds.
-    fn expected_cost(&self, (id, job, shard): (JobId, &Job, ShardIndex), agent: AgentId) -> u128 {
+    /// Returns what it would cost to give an agent one more shard.
+    fn expected_cost(&self, (id, job, shard): (JobId, &Job, ShardIndex), agent: AgentId) -> Cost {
         let record = &self.fleet[agent];
         let shard_us = u128::from(self.expected_ns(job, agent, job.shard_cost_ns()) / 1000);
         let shard_us = shard_us * u128::from(record.assumed_slowdown_percent()) / 100;
         // The shards that the agent already holds go first, one per CPU at a time.
         let waves = u128::from(record.leases / record.cpus().unwrap_or(1)) + 1;
-        let total_us =
-            shard_us * waves + u128::from(record.link.latency_us) + u128::from(self.download_us(job, shard, agent));
-
-        let load_penalty = u64::from(record.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
-        let region_penalty = self
-            .fleet
-            .region_of(agent)
-            .map_or(0, |region| self.locality.region_share(id, region, REGION_PENALTY_PERMILLE));
-        // Dividing by the reliability accounts for attempts that have to be repeated.
-        let factor_permille =
-            (1000 + load_penalty + region_penalty) * 1000 / u64::from(record.reliability_permille.max(1));
-        // Microseconds times thousandths are nanoseconds.
-        total_us.max(1) * u128::from(factor_permille)
+        let region = self.fleet.region_of(agent);
+        Cost {
+            run_us: shard_us * waves,
+            latency_us: record.link.latency_us,
+            download_us: self.download_us(job, shard, agent),
+            load_permille: record.load_permille,
+            region_penalty_permille: region
+                .map_or(0, |region| self.locality.region_share(id, region, REGION_PENALTY_PERMILLE)),
+            reliability_permille: record.reliability_permille,
+        }
     }
 
     /// Returns how long one of an agent's CPUs is expected to take for work that the cost model puts at `cost_ns`.

@@ -155,7 +155,7 @@ pub(crate) struct QueuePosition {
     project_time: u128,
     pub project: ProjectId,
     owner_time: u128,
-    owner: UserId,
+    pub owner: UserId,
     job_time: u128,
     pub job: JobId,
     pub entry: QueueEntry,
@@ -378,6 +378,19 @@ impl Queue {
     /// Returns the requirement classes with which a job is waiting, starting with that of its next shard.
     pub fn requirement_classes_of(&self, job: JobId) -> impl Iterator<Item = RequirementClass> {
         self.jobs.get(&job).into_iter().flat_map(|member| &member.entries).map(|waiting| waiting.requirement_class)
+    }
+
+    /// Returns the project and the owner of an admitted, unfinished job.
+    pub fn person_of(&self, job: JobId) -> Option<(ProjectId, UserId)> {
+        self.jobs.get(&job).map(|member| (member.project, member.owner))
+    }
+
+    /// Returns the position of a job's first entry, or `None` if the job is not waiting.
+    pub fn position_of(&self, job: JobId) -> Option<QueuePosition> {
+        let &Member { project, owner, time: job_time, ref entries, .. } = self.jobs.get(&job)?;
+        let project_time = self.projects.time((), project);
+        let owner_time = self.owners.time(project, owner);
+        Some(QueuePosition { project_time, project, owner_time, owner, job_time, job, entry: entries.first()?.entry })
     }
 
     /// Whether the project has reached its quota of running shards.
@@ -610,7 +623,7 @@ impl Queue {
     ///
     /// Each of their virtual times advances by `work` divided by its weight. `STRIDE` scales the times up, so that the
     /// division loses little precision.
-    pub(super) fn charge(&mut self, job: JobId, work: u128, project_weight: u16) {
+    pub fn charge(&mut self, job: JobId, work: u128, project_weight: u16) {
         let member = self.jobs.get_mut(&job).expect("the job is admitted");
         let Member { project, owner, priority, time, .. } = *member;
         // The owner's clock is the latest virtual time at which any of its jobs was served. A job that arrives without

@@ -138,6 +138,9 @@ pub struct JobWork {
     pub is_paused: bool,
     /// When the job left the queue, if that was for lack of credits and it has not returned.
     pub(super) starved_at: Option<Elapsed>,
+    /// Since when the job has been in the queue with untouched shards, or since when it was last resumed.
+    #[serde(default)]
+    pub(crate) queued_since: Elapsed,
     /// The highest attempt number of any shard.
     pub last_attempt: AttemptNumber,
     /// The highest shard that has been added.

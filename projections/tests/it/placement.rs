@@ -233,7 +233,8 @@ fn two_half_free_gpus_are_not_a_free_one_and_later_shares_take_only_the_spare_on
     let whole = fixture.submit(needing_gpus(fixture.project, "1"));
     let why = Explainer(&fixture.hub.leader.world).job(whole, Audience::Client).unwrap();
     assert!(why.headline.contains("The free shares are on different GPUs"), "{}", why.headline);
-    // The running shards are expected to end together, and one GPU will be spare then.
+    // The running shards are expected to end together, and one GPU will be spare then. Later shards end later.
+    fixture.hub.advance(1, |_| ());
     let later = ["0.5"; 2].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
     assert_eq!(later.map(|job| fixture.gpus_of(job)), [vec![0], vec![]]);
     fixture.deliver(0, halves[2]);

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|broken-machines] [OPTIONS]
+const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|preemption|broken-machines] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -20,8 +20,9 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools|backfill|broken-m
     --threads  number of threads (default: one per CPU)
     --chart    write an SVG chart to this file
 
-`long-shards` simulates shards of six hours instead of attacks, `pools` machines on demand, and
-`backfill` a saturated fleet. They take only --seeds and --threads.
+`long-shards` simulates shards of six hours instead of attacks, `pools` machines on demand,
+`backfill` a saturated fleet, and `preemption` people who compete for one.
+They take only --seeds and --threads.
 
 `broken-machines` simulates jobs whose program cannot run on some machines. It also takes --only,
 such as 100/critical or scenarios, and prints the events of a case that is named in full.";
@@ -83,6 +84,7 @@ fn arguments() -> Result<Arguments, String> {
         Some("pools") => Some(|given| pools::print_report(given.seeds, given.threads)),
         Some("broken-machines") => Some(|given| broken_machines::print_report(given.seeds, given.threads, &given.only)),
         Some("backfill") => Some(|given| sharing::backfill::print_report(given.seeds, given.threads)),
+        Some("preemption") => Some(|given| sharing::preemption::print_report(given.seeds, given.threads)),
         Some(_) => return Err(USAGE.into()),
     };
     let mut parsed = Arguments {

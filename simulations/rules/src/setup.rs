@@ -27,11 +27,16 @@ pub fn funded_project(hub: &mut MemoryHub, weight: u16) -> ProjectId {
 
 /// Commits a request with a new API key of a person in the default project.
 pub fn request_as(hub: &mut MemoryHub, person: &str, event: Event) -> EventIndex {
+    request_in(hub, (PROJECT, person), event)
+}
+
+/// Like [`request_as`], for a person in any project.
+pub fn request_in(hub: &mut MemoryHub, (project, person): (ProjectId, &str), event: Event) -> EventIndex {
     let created = KeyCreated {
         label: person.into(),
         scopes: vec![Scope::JobsWrite],
-        project: Some(PROJECT),
-        user: hub.world.tenants.users().named(Some(PROJECT), person),
+        project: Some(project),
+        user: hub.world.tenants.users().named(Some(project), person),
         digest: Digest(hub.random_bytes()),
         ..KeyCreated::default()
     };

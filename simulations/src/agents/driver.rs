@@ -171,7 +171,11 @@ async fn open_second_sessions(
 /// Returns what an agent's build knows. Some agents are outdated, but never an anchor, so that every job can finish.
 fn features(number: u64) -> Features {
     let is_outdated = number % 4 == 1;
-    let is_recent = |name: &str| name.ends_with(".volumes") || name.starts_with("python/") || name == Features::VERIFY;
+    let is_recent = |name: &str| {
+        name.ends_with(".volumes")
+            || name.starts_with("python/")
+            || [Features::VERIFY, Features::PREEMPT].contains(&name)
+    };
     let is_known = |name: &&str| !(is_outdated && is_recent(name));
     forge_agent::Registry::standard().features().iter().filter(is_known).collect()
 }

@@ -26,6 +26,9 @@ const UNFINISHED_MS: u64 = 200;
 /// its whole time limit.
 const STALLED_TASK_MS: u64 = 10_000;
 
+/// The longest that a preempted task takes to stop.
+const STOPPING_MS_MAX: u64 = 500;
+
 /// A task that takes this long to start is building its software.
 const BUILD_MS_MIN: u64 = 6_500;
 
@@ -42,6 +45,8 @@ struct Shard {
     checkpoint_at: Option<Instant>,
     /// Whether this is a task in place whose start has not been recorded yet.
     awaits_start_in_place: bool,
+    /// Whether the hub has told the agent to stop this task.
+    is_preempted: bool,
     /// The blob transfers of a shard whose simulated run time has passed. Yields its result, or the code of its
     /// failure.
     transferring: Option<BoxFuture<'static, Result<Vec<u8>, FailureCode>>>,
@@ -145,7 +150,15 @@ impl SimHost {
                 && assign.task.as_ref().is_some_and(|terms| forge_event::is_set_aside_by_build(lease, terms.attempt));
             let awaits_start_in_place = program::runs_in_place(&assign, &self.agent);
             let started = after_ms(fetch_ms);
-            let shard = Shard { assign, started, done_at, checkpoint_at, awaits_start_in_place, transferring: None };
+            let shard = Shard {
+                assign,
+                started,
+                done_at,
+                checkpoint_at,
+                awaits_start_in_place,
+                is_preempted: false,
+                transferring: None,
+            };
             self.running.insert(lease, shard);
             if is_set_aside {
                 self.stop(lease);
@@ -209,6 +222,11 @@ impl SimHost {
                 // A shortage usually strikes before a task starts, so its code must not be taken for a promise.
                 let lease = *lease;
                 return Some(self.finish(lease, Err(FailureCode::AgentDiskFull), Vec::new()));
+            }
+            if shard.is_preempted {
+                let lease = *lease;
+                let result = TaskResult { outcome: Outcome::Interrupted, duration_ms: 1, ..TaskResult::default() };
+                return Some(self.finish(lease, Ok(result.encode()), Vec::new()));
             }
             if let Some(result) = program::result(&shard.assign, &self.agent) {
                 let lease = *lease;
@@ -299,6 +317,15 @@ impl Host for SimHost {
             self.stop(lease);
             self.cancel(lease);
             self.handed_back.push(lease);
+        }
+    }
+
+    fn preempt(&mut self, lease: LeaseId) {
+        self.hand_back(lease);
+        if let Some(shard) = self.running.get_mut(&lease).filter(|shard| !shard.is_preempted) {
+            shard.is_preempted = true;
+            let stops_at = after_ms(self.agent.rng.between(0, STOPPING_MS_MAX));
+            shard.done_at = Some(shard.done_at.map_or(stops_at, |done_at| done_at.min(stops_at)));
         }
     }
 

@@ -1,4 +1,5 @@
-//! Two colleagues who join, meddle with each other's jobs, and are removed.
+//! Two colleagues who join, meddle with each other's jobs, and are removed, and a third who competes for the
+//! agents.
 
 use super::{Client, Response, submission};
 use crate::invariants::Observation;
@@ -34,6 +35,23 @@ impl Client {
         self.send_as(carla, "ben's removal by carla", &removal).await;
         self.send("ben's removal", &removal).await;
         self.send_as(ben, "ben's late job", &job).await;
+    }
+
+    /// Has the administrator fill the agents, and a colleague then ask for her share. Their programs differ in each
+    /// round, so that the hub does not learn that the tasks are short.
+    pub async fn run_rivals(mut self) {
+        let Some(dora) = self.join("dora").await else { return };
+        for round in 0..2 {
+            let sweep = |owner: &str, count: u32| {
+                let spec =
+                    json!({"argv": [format!("{owner}{round}")], "each": [{"name": "n", "from": 1, "to": count}]});
+                Event::from(submission("command", &spec, None))
+            };
+            self.send(&format!("large sweep {round}"), &sweep("admin", 24)).await;
+            tokio::time::sleep(self.rng.ms(100, 1_500)).await;
+            self.send_as(dora, &format!("dora's sweep {round}"), &sweep("dora", 6)).await;
+            tokio::time::sleep(self.rng.ms(0, 3 * self.pause_ms)).await;
+        }
     }
 
     /// Makes a private upload, which a colleague then tries to download.

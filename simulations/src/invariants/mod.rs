@@ -51,6 +51,7 @@ mod outcomes_are_tracked;
 mod outvoted_machines_are_checked;
 mod pauses_follow_outages;
 mod pay_within_cpu_time;
+mod preemption_is_permitted;
 mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_holds_work_back;
@@ -251,6 +252,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(rows_have_their_logs::RowsHaveTheirLogs::default()),
         Box::new(summaries_count_each_row::SummariesCountEachRow),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
+        Box::new(preemption_is_permitted::PreemptionIsPermitted::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),

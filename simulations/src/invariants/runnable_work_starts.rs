@@ -44,7 +44,8 @@ impl Invariant for RunnableWorkStarts {
             // The scheduler may leave an agent's CPUs idle to make room for a larger shard or a waiting spot check. The
             // agent is exempt from the check while there is such work.
             let may_be_held = suitable.clone().any(|(.., demand)| !fits(world, agent, demand))
-                || world.scheduler.fleet()[agent].leases > 0 && world.verification.spot_checks().any_waiting();
+                || world.scheduler.fleet()[agent].leases > 0 && world.verification.spot_checks().any_waiting()
+                || is_held_for_shares(world, agent);
             for &(job, shard, _) in suitable.filter(|(job, shard, demand)| {
                 !may_be_held && objections(world, (*job, *shard), demand)(agent).is_none()
             }) {
@@ -85,6 +86,13 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
         runnable.extend(shards.map(|shard| (id, shard, work.demand(job, shard).into_owned())));
     }
     runnable
+}
+
+/// Returns whether an agent may be kept free because tasks are being preempted there, or for someone's short shards.
+fn is_held_for_shares(world: &World, agent: AgentId) -> bool {
+    let preemptions = world.scheduler.preemptions();
+    let has_short_shards = world.scheduler.leases().of(agent).iter().any(|grant| grant.reserved.cpus == 0);
+    preemptions.orders().any(|(_, order)| order.agent == agent) || preemptions.after.is_some() && has_short_shards
 }
 
 /// Returns whether an agent is connected, and has fewer leases than its CPUs, its trust level and any shortage allow.

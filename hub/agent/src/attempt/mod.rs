@@ -80,6 +80,8 @@ struct RunState {
     extra_time: Duration,
     gauge: Gauge,
     is_revoked: bool,
+    /// Whether the hub has told the agent to stop the task, which keeps its lease until it has ended.
+    is_preempted: bool,
     /// Whether the task is being suspended, in which case its checkpoint is wanted even after its lease is revoked.
     is_suspended: bool,
     /// How long the program had run when it was suspended.
@@ -298,6 +300,11 @@ impl Attempt {
         state.is_revoked
     }
 
+    /// Asks the program to stop, with its whole grace period.
+    pub(crate) fn preempt(&self) {
+        self.state().is_preempted = true;
+    }
+
     /// Lets the program run for `time_left` in all, unless it has more time already.
     pub(crate) fn raise_time(&self, time_left: DurationMs) {
         let extra_ms = self.terms().map_or(0, |terms| time_left.0.saturating_sub(terms.time_left.0));
@@ -381,7 +388,7 @@ impl Attempt {
     }
 
     /// Returns `None` while the program may keep running. Once it has to get SIGTERM, because the agent is shutting
-    /// down or the lease was revoked, returns how long it may take to exit.
+    /// down, the lease was revoked or the task is preempted, returns how long it may take to exit.
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let state = *self.state();
 
@@ -389,6 +396,7 @@ impl Attempt {
         let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(state.unsaved_time));
         match self.shutdown.stop_within(Instant::now(), grace_period, can_checkpoint) {
             None if state.is_revoked => Some(revoked_grace),
+            None if state.is_preempted => Some(grace_period),
             time_left => time_left,
         }
     }

@@ -61,6 +61,10 @@ impl Host for LocalHost {
         self.work.is_salvaging()
     }
 
+    fn preempt(&mut self, lease: LeaseId) {
+        self.work.preempt(lease);
+    }
+
     fn hand_back(&mut self, lease: LeaseId) {
         self.work.hand_back(lease, "another agent can start the task sooner");
     }

@@ -114,7 +114,7 @@ impl Registry {
     /// Returns what an agent with these executors advertises. It adds the executors of tasks when it starts.
     pub fn features(&self) -> Features {
         let versions = self.executors.iter().map(|executor| Features::adapter(executor.kind(), executor.version()));
-        versions.chain(TASK_FEATURES.iter().map(String::from)).collect()
+        versions.chain(TASK_FEATURES.iter().chain([Features::PREEMPT]).map(String::from)).collect()
     }
 
     /// Returns the first of a task's features that this build does not know.

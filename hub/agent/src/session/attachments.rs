@@ -1,6 +1,9 @@
 //! Paces the results that have attachments, so that they cannot crowd out the session's other messages.
+//!
+//! The hub may be slow to store one project's attachments. So that those cannot hold up the others, a project that has
+//! none in flight may always send one.
 
-use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase};
+use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase, ProjectId};
 use forge_protocol::AttemptOutcome;
 use forge_protocol::limits::ATTACHMENTS_IN_FLIGHT_BYTES;
 use forge_tasks::command::TaskResult;
@@ -13,6 +16,10 @@ const REPORTED_AGE_MIN: Duration = Duration::from_secs(2);
 
 /// The attachments of one session that the hub has not answered. `S` is the sending half of an attempt's stream.
 pub(super) struct Attachments<S> {
+    /// The project of each task that the hub has assigned in this session, and has not answered.
+    projects: BTreeMap<LeaseId, ProjectId>,
+    /// The number of each project's attachments in flight, if it has any.
+    in_flight_counts: BTreeMap<ProjectId, usize>,
     unanswered: BTreeMap<LeaseId, Unanswered>,
     unsent: VecDeque<(LeaseId, S)>,
     in_flight_bytes: usize,
@@ -20,6 +27,7 @@ pub(super) struct Attachments<S> {
 }
 
 struct Unanswered {
+    project: ProjectId,
     bytes: usize,
     since: Instant,
     is_sent: bool,
@@ -27,34 +35,49 @@ struct Unanswered {
 
 impl<S> Attachments<S> {
     pub fn new() -> Attachments<S> {
-        Attachments { unanswered: BTreeMap::new(), unsent: VecDeque::new(), in_flight_bytes: 0, answered_bytes: 0 }
+        let (projects, in_flight_counts, unanswered, unsent) = Default::default();
+        Attachments { projects, in_flight_counts, unanswered, unsent, in_flight_bytes: 0, answered_bytes: 0 }
+    }
+
+    /// Notes the project of a task, whose result may have an attachment.
+    pub fn expect(&mut self, lease: LeaseId, project: ProjectId) {
+        self.projects.insert(lease, project);
     }
 
     /// Queues a result with an attachment of `bytes`.
     pub fn push(&mut self, lease: LeaseId, bytes: usize, stream: S) {
-        self.remove(lease);
-        self.unanswered.insert(lease, Unanswered { bytes, since: Instant::now(), is_sent: false });
+        let project = self.projects.get(&lease).copied().unwrap_or_default();
+        self.forget_attachment(lease);
+        self.unanswered.insert(lease, Unanswered { project, bytes, since: Instant::now(), is_sent: false });
         self.unsent.push_back((lease, stream));
     }
 
     /// Returns the next result that may be sent now.
     pub fn pop(&mut self) -> Option<(LeaseId, S)> {
-        if self.in_flight_bytes >= ATTACHMENTS_IN_FLIGHT_BYTES {
-            return None;
-        }
-        let (lease, stream) = self.unsent.pop_front()?;
+        let has_room = self.in_flight_bytes < ATTACHMENTS_IN_FLIGHT_BYTES;
+        let may_send = |lease| has_room || !self.in_flight_counts.contains_key(&self.unanswered[lease].project);
+        let position = self.unsent.iter().position(|(lease, _)| may_send(lease))?;
+        let (lease, stream) = self.unsent.remove(position)?;
         let attachment = self.unanswered.get_mut(&lease).expect("an unsent attachment has no answer");
         attachment.is_sent = true;
         self.in_flight_bytes += attachment.bytes;
+        *self.in_flight_counts.entry(attachment.project).or_default() += 1;
         Some((lease, stream))
     }
 
     /// Forgets an attempt that the hub has acknowledged or cancelled.
     pub fn remove(&mut self, lease: LeaseId) {
+        self.projects.remove(&lease);
+        self.forget_attachment(lease);
+    }
+
+    fn forget_attachment(&mut self, lease: LeaseId) {
         let Some(attachment) = self.unanswered.remove(&lease) else { return };
         if attachment.is_sent {
             self.in_flight_bytes -= attachment.bytes;
             self.answered_bytes += attachment.bytes as u64;
+            self.in_flight_counts.entry(attachment.project).and_modify(|count| *count -= 1);
+            self.in_flight_counts.retain(|_, count| *count > 0);
         } else {
             self.unsent.retain(|(unsent, _)| *unsent != lease);
         }
@@ -92,5 +115,16 @@ mod tests {
         assert_eq!(send(&mut attachments), [0; 0], "a cancelled one that was never sent frees nothing");
         attachments.remove(lease(1));
         assert_eq!(send(&mut attachments), [3]);
+    }
+
+    #[test]
+    fn unanswered_attachments_of_one_project_do_not_hold_up_another() {
+        let mut attachments = Attachments::new();
+        for (shard, project) in [(0, 1), (1, 1), (2, 2), (3, 2)] {
+            let lease = LeaseId { job: JobId(project), shard, attempt: 1 };
+            attachments.expect(lease, ProjectId(project));
+            attachments.push(lease, ATTACHMENTS_IN_FLIGHT_BYTES, shard);
+        }
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| attachments.pop()).map(|(_, shard)| shard)), [0, 2]);
     }
 }

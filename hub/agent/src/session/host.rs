@@ -38,6 +38,10 @@ pub trait Host: Send {
     /// nothing for any other lease.
     fn hand_back(&mut self, lease: LeaseId);
 
+    /// Stops a task gracefully, or hands it back if it has not started. Unlike a cancelled task, it keeps its lease and
+    /// delivers a result. A host that does this advertises the feature `preempt`.
+    fn preempt(&mut self, _: LeaseId) {}
+
     /// Stops a shard, or drops it if it has not started.
     fn cancel(&mut self, lease: LeaseId);
 

@@ -419,6 +419,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 }
             }
             HubToAgent::HandBack(leases) => leases.into_iter().for_each(|lease| self.agent.host.hand_back(lease)),
+            HubToAgent::Preempt(leases) => leases.into_iter().for_each(|lease| self.agent.host.preempt(lease)),
             HubToAgent::SalvageAck { lease } => self.agent.machine.handle_salvage_ack(lease),
             // The node is shutting down. The agent keeps its leases and moves to another node.
             HubToAgent::Drain => return Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
@@ -450,6 +451,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 self.tasks.push(streams::read_reply(lease, reader).boxed());
                 if assign.task.is_some() {
                     self.agent.machine.skip_prompt_signature(lease.job);
+                    self.attachments.expect(lease, assign.project);
                 }
                 match self.agent.machine.handle_assign(lease, assign.question(self.agent.cluster, spec)) {
                     AssignAction::Run => match self.agent.host.start(assign) {

@@ -448,6 +448,14 @@ impl Work {
         }
     }
 
+    /// Has a task's program stop as it would in a drain, or hands the task back if the program has not started.
+    pub(crate) fn preempt(&mut self, lease: LeaseId) {
+        self.hand_back(lease, "the hub has preempted the task");
+        if let Some(attempt) = self.running.get(&lease).and_then(ShardHost::attempt) {
+            attempt.preempt();
+        }
+    }
+
     /// Returns what a task has printed so far.
     pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
         // Do not serve the logs of a cancelled run. Job IDs can be reused after a cluster recovery, so the request may

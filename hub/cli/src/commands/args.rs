@@ -59,11 +59,8 @@ pub enum TopLevel {
     Cancel(job::cancel::Cancel),
     /// Follow a job's progress until it finishes
     Watch(job::IdArgument),
-    /// Explain why a job, task, shard or agent is waiting, or why a job failed
-    Explain {
-        /// Job ID, name or `last`, with .N for one of its tasks or shards; or an agent's ID or host name
-        id: String,
-    },
+    /// Explain why a job waits or failed, or why a task went to its agent
+    Explain(crate::jobs::explain::Explain),
     /// Show free CPUs and memory, who uses the rest, and each user's CPU-hours
     #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
     Usage,

@@ -2,13 +2,14 @@
 
 use super::deletion::or_none;
 use crate::session::Session;
-use crate::terminal::fail::{AUTH, CommandResult, Failure};
+use crate::terminal::fail::{AUTH, CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{self, Column, column, field};
 use crate::terminal::prompt::confirm;
 use forge_api::cluster::Leadership;
 use forge_api::fields::suggestion;
 use forge_api::requests::TransferRequest;
 use forge_api::retention::{Retention, RetentionRequest};
+use forge_api::scheduling::{Scheduling, SchedulingRequest};
 use forge_api::verification::{Setting, Settings};
 use forge_client::{Body, Request};
 use forge_event::VerificationSetting;
@@ -23,6 +24,7 @@ const TRANSFER_WAIT: Duration = Duration::from_secs(5);
 #[group(required = true, multiple = true)]
 #[command(after_help = "Examples:
   forge cluster set --retention 365d
+  forge cluster set --preempt-after 10m
   forge cluster set --verification standard_percent=15 trusted_after=default
   forge cluster set --leader n2
 
@@ -34,6 +36,9 @@ pub struct Changes {
     /// How long a finished job stays in memory before it moves to disk, where it remains readable
     #[arg(long, value_name = "DURATION")]
     retire_after: Option<String>,
+    /// Stop other tasks for someone below their fair share once they have waited this long, or `never`
+    #[arg(long, value_name = "DURATION")]
+    preempt_after: Option<String>,
     /// Verification settings to change; they take effect immediately, including for running jobs
     #[arg(long, value_name = "NAME=VALUE", num_args = 1.., value_parser = setting)]
     verification: Vec<(String, Option<u32>)>,
@@ -62,7 +67,10 @@ const SETTINGS: &[Column<Setting>] =
 const RETENTION: &[Column<Retention>] =
     &[column("retention", |retention| or_none(&retention.period)), field!("retire after", retire_after)];
 
-/// Prints the retention and verification settings.
+const SCHEDULING: &[Column<Scheduling>] =
+    &[column("preempt after", |scheduling| scheduling.preempt_after.clone().unwrap_or("never".into()))];
+
+/// Prints the retention, scheduling and verification settings.
 pub async fn show(session: &Session) -> CommandResult {
     let format = session.global.format;
     let response = session.client.json::<Body<Retention>>(Request::get("/v1/cluster/retention")).await;
@@ -71,15 +79,28 @@ pub async fn show(session: &Session) -> CommandResult {
         Err(failure) if failure.exit == AUTH => None,
         response => Some(response?),
     };
+    // Both need the same permission, but a hub of 0.3 has no settings for scheduling.
+    let scheduling = match session
+        .client
+        .json::<Body<Scheduling>>(Request::get("/v1/cluster/scheduling"))
+        .await
+        .map_err(Failure::from)
+    {
+        Err(failure) if [AUTH, NOT_FOUND].contains(&failure.exit) => None,
+        response => Some(response?),
+    };
     let verification: Body<Settings> = session.client.json(Request::get("/v1/verification")).await?;
     if format.is_json() {
-        output::json(&json!({"retention": retention, "verification": verification.data}));
+        output::json(&json!({"retention": retention, "scheduling": scheduling, "verification": verification.data}));
         return Ok(0);
     }
     if format.is_table()
         && let Some(retention) = retention
     {
         output::object(format, &retention, RETENTION);
+        if let Some(scheduling) = scheduling {
+            output::object(format, &scheduling, SCHEDULING);
+        }
         output::out("\n");
     }
     output::list(format, &verification, &verification.data, SETTINGS);
@@ -88,7 +109,7 @@ pub async fn show(session: &Session) -> CommandResult {
 
 /// Applies the changes one after another, and prints the outcome of each.
 pub async fn set(session: &Session, changes: Changes) -> CommandResult {
-    let Changes { retention, retire_after, verification, leader } = changes;
+    let Changes { retention, retire_after, preempt_after, verification, leader } = changes;
     // `None` leaves the period unchanged, and `Some(None)` removes it.
     let period = retention.map(|period| if period == "none" { None } else { Some(period) });
     if let Some(Some(period)) = &period {
@@ -98,6 +119,10 @@ pub async fn set(session: &Session, changes: Changes) -> CommandResult {
     if period.is_some() || retire_after.is_some() {
         let request = Request::patch("/v1/cluster/retention", &RetentionRequest { retire_after, period });
         session.print(request, RETENTION).await?;
+    }
+    if let Some(after) = preempt_after {
+        let preempt_after = if after == "never" { None } else { Some(after) };
+        session.print(Request::put("/v1/cluster/scheduling", &SchedulingRequest { preempt_after }), SCHEDULING).await?;
     }
     if !verification.is_empty() {
         let request = Request::patch("/v1/verification", &BTreeMap::from_iter(verification));

@@ -142,7 +142,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Software(crate::software::Verb::Resolve(options)) => crate::software::resolve(session, options).await,
         TopLevel::Submit(submit) => job::submit(session, submit).await,
         TopLevel::Watch(argument) => job::watch(session, &argument.id).await,
-        TopLevel::Explain { id } => explain::run(session, &id).await,
+        TopLevel::Explain(arguments) => explain::run(session, &arguments).await,
         TopLevel::Jobs(list) => job::list(session, list).await,
         TopLevel::Logs(options) => job::logs::run(session, options).await,
         TopLevel::Cancel(options) => job::cancel::run(session, options).await,

@@ -1,19 +1,27 @@
-//! `forge explain`: why a job, shard or agent is in its current state.
+//! `forge explain`: why a job, shard or agent is in its current state, and why an attempt went to its agent.
 
 use crate::session::{Session, ids};
-use crate::terminal::fail::{CommandResult, NOT_FOUND};
+use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{Column, column, field, join, wide};
 use forge_api::explain::{Explanation, Reason};
 use forge_api::job::Job;
+use forge_api::readable::span;
 use forge_api::remedy::Suggestion;
+use forge_api::scheduling::{AssignmentExplanation, ComparedAgent};
 use forge_client::Request;
-use forge_event::AgentId;
+use forge_event::{AgentId, LeaseId};
 
 const COLUMNS: &[Column<Explanation>] = &[
     field!("subject", subject),
     field!("state", state),
     field!("summary", headline),
     wide(field!("reason", reason)),
+    column("in use by", |explanation| {
+        join(&explanation.holders, "\n", |holder| format!("{}: {}", holder.name(), holder.resources()))
+    }),
+    column("starts by", |explanation| {
+        join(&explanation.latest_start, "", |at| format!("{at}, if nothing else is submitted"))
+    }),
     column("cost", |explanation| join(&explanation.cost, "", ToString::to_string)),
     column("reuse", |explanation| explanation.reuse.join("\n")),
     column("last failure", |explanation| {
@@ -39,6 +47,37 @@ const COLUMNS: &[Column<Explanation>] = &[
     column("suggestions", suggestions),
 ];
 
+const ASSIGNMENT_COLUMNS: &[Column<AssignmentExplanation>] = &[
+    field!("attempt", attempt),
+    field!("agent", agent),
+    field!("event", assigned_index),
+    field!("why this job", why_job),
+    field!("why this agent", why_agent),
+    column("compared", |explanation| {
+        join(&explanation.compared, "\n", |ComparedAgent { id, verdict, cost }| {
+            let cost = join(cost, "", |cost| format!("; costs {} ({})", span(cost.total_ms as u64), cost.parts()));
+            format!("{}: {verdict}{cost}", id.as_deref().unwrap_or("another agent"))
+        })
+    }),
+    column("other agents", |explanation| {
+        join(&explanation.others, "\n", |group| format!("{} {}", group.count, group.reason))
+    }),
+    column("asked about", |explanation| explanation.asked.clone().unwrap_or_default()),
+];
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  forge explain last                    why your latest job waits, or why it failed
+  forge explain j12.3.1                 why attempt 1 at task 3 went to its agent
+  forge explain j12.3.1 --why-not a7    and why it did not go to a7")]
+pub struct Explain {
+    /// Job ID, name or `last`, with .N for one of its tasks or shards; an attempt's ID; or an agent's ID or host name
+    id: String,
+    /// For an attempt, also say what became of this agent
+    #[arg(long, value_name = "AGENT")]
+    why_not: Option<String>,
+}
+
 pub fn suggestions(explanation: &Explanation) -> String {
     join(&explanation.suggestions, "\n", Suggestion::for_cli)
 }
@@ -48,8 +87,18 @@ pub fn remedies(job: &Job) -> Vec<String> {
     job.error.iter().flat_map(|error| &error.suggestions).map(Suggestion::for_cli).collect()
 }
 
-/// Prints the hub's explanation of the state of an agent, a shard or a job.
-pub async fn run(session: &Session, id: &str) -> CommandResult {
+/// Prints the hub's explanation of the state of an agent, a shard or a job, or of an attempt's assignment.
+pub async fn run(session: &Session, Explain { id, why_not }: &Explain) -> CommandResult {
+    if id.parse::<LeaseId>().is_ok() {
+        let query = match why_not {
+            Some(agent) => format!("?agent={}", ids::AGENT.find(&session.client, agent).await?),
+            None => String::new(),
+        };
+        return session.print(Request::get(format!("/v1/attempts/{id}/explain{query}")), ASSIGNMENT_COLUMNS).await;
+    }
+    if why_not.is_some() {
+        return Err(Failure::usage("--why-not applies only to an attempt").with_fix("name an attempt, such as j12.3.1"));
+    }
     let path = match id.parse::<AgentId>() {
         Ok(agent) => format!("/v1/agents/{agent}/explain"),
         Err(_) => match ids::job_or_shard(&session.client, id).await {

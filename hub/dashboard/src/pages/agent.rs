@@ -85,7 +85,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                         p class="muted" { (session.clock.minutes(&change.since)) ", event " (grouped(change.index)) }
                     }
                 }
-                @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+                @if let Some(explanation) = &explanation { (explanation::section(&session, explanation)) }
                 @if !agent.reviews.is_empty() { (reviews(&session, &agent)) }
                 @if !agent.outvoted_in.is_empty() { (outvoted_in(&session, &agent)) }
                 @if !agent.set_aside_by.is_empty() { (set_aside_by(&session, &agent)) }

@@ -2,12 +2,13 @@
 
 use crate::charts::bar;
 use crate::components::sentence;
+use crate::session::Session;
 use forge_api::explain::Explanation;
 use forge_api::readable::{counted, grouped};
 use maud::{Markup, html};
 
 /// Renders the reason for the current state, the candidates left after each filter, and any suggestions.
-pub fn section(explanation: &Explanation) -> Markup {
+pub fn section(session: &Session, explanation: &Explanation) -> Markup {
     // Keep the steps up to the first filter that leaves no candidate. That one is the cause, and the later ones would
     // only mislead.
     let steps = explanation.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
@@ -15,6 +16,18 @@ pub fn section(explanation: &Explanation) -> Markup {
         section #scheduling {
             h2 { "Scheduling" }
             p { (sentence(&explanation.headline)) }
+            @if let Some(at) = &explanation.latest_start {
+                p { "If nothing else is submitted, it should start by " (session.clock.seconds(at)) "." }
+            }
+            @if !explanation.holders.is_empty() {
+                h3 { "Matching agents are in use by" }
+                dl class="properties left" {
+                    @for holder in &explanation.holders {
+                        dt { (holder.name()) }
+                        dd { (holder.resources()) }
+                    }
+                }
+            }
             @if let Some(total) = steps.first().map(|step| step.remaining).filter(|total| *total > 0) {
                 h3 { "Candidates after each filter" }
                 ol class="funnel" {

@@ -66,7 +66,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     let is_error_explained = command.as_ref().is_some_and(Command::explains_error);
     let error = if is_error_explained { None } else { job.error.as_ref() };
     let scheduling = match &explanation {
-        Some(explanation) if !is_final => explanation::section(explanation),
+        Some(explanation) if !is_final => explanation::section(&session, explanation),
         _ => html! {},
     };
     // If tasks are queued but none is running, the scheduling section explains why. It then goes above their table,

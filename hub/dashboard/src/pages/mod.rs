@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod agents;
+pub mod assignment;
 pub mod cluster;
 pub mod command;
 pub mod convergence;

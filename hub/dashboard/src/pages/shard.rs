@@ -54,7 +54,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
                 @if let Some(log) = &attempt.log { h3 { "Output of attempt " (attempt.n) } pre tabindex="0" { (log) } }
             }
         }
-        @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+        @if let Some(explanation) = &explanation { (explanation::section(&session, explanation)) }
     };
     let command = format!("forge logs {}", shard.id);
     let is_live = !job.state.is_final();
@@ -78,7 +78,10 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
     html! {
         tr {
             th scope="row" { (attempt.n) @if attempt.is_spot_check() { small { "spot check" } } }
-            td { (id_link(session, &attempt.agent)) }
+            td {
+                (id_link(session, &attempt.agent))
+                small { (link(&format!("/jobs/{job}/shards/{task}/attempts/{}", attempt.n), "Why this agent?")) }
+            }
             td {
                 (status(outcome_of(attempt)))
                 @if let Some(detail) = &attempt.detail { small { (sentence(detail)) } }

@@ -34,6 +34,7 @@ named! {
         Compared = "compared",
         OverQuota = "over_quota",
         Shortage = "shortage",
+        PreemptedForShare = "preempted_for_share",
         ..
     }
 }

@@ -163,6 +163,13 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::UserConsentSet(e) if e.is_allowed => format!("Allowed {} to run their jobs in place", e.provider),
         Event::UserConsentSet(e) => format!("Stopped {} from running their jobs in place", e.provider),
         Event::AgentCleared(AgentCleared { project, .. }) => format!("Cleared for the unchecked work of {project}"),
+        Event::PreemptionOrdered(e) => {
+            format!("Task {} is being stopped on {} to make room for {}", e.shard, e.agent, e.for_job)
+        }
+        Event::SchedulingChanged(e) => match e.preempt_after {
+            Some(after) => format!("Preemption starts after a wait of {}", crate::retention::show_period(after)),
+            None => "Preemption turned off".into(),
+        },
         Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
             format!("Task {shard} will move from {agent} to {target} unless it has started")
         }

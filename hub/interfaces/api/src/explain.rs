@@ -4,6 +4,7 @@ use crate::attempt::Attempt;
 use crate::pool::{Pool, PoolState};
 use crate::remedy::Suggestion;
 use crate::schema;
+use forge_event::Resources;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -41,6 +42,44 @@ pub struct Explanation {
     /// For a task that was retried or interrupted, the last few of its shard's `attempts`. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempts: Vec<Attempt>,
+    /// For a job or shard that waits because its agents are busy, who is using them. Absent otherwise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holders: Vec<Holder>,
+    /// In that case, when the job's next shard should start at the latest, if nothing else is submitted and every task
+    /// runs until its time limit. Absent if that cannot be told, as when very much other work goes first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latest_start: Option<String>,
+}
+
+/// What someone's running shards use of the agents that a waiting shard needs.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Holder {
+    /// The project's name. Null in the one entry for everyone whom the caller may not see, or who holds too little to
+    /// be listed.
+    pub project: Option<String>,
+    /// The name of the person whose jobs these are, if the jobs have an owner and the project is named.
+    pub user: Option<String>,
+    pub cpus: u32,
+    pub memory_bytes: u64,
+    pub gpus: f64,
+}
+
+impl Holder {
+    /// Names the holder, for people to read.
+    pub fn name(&self) -> String {
+        match (&self.user, &self.project) {
+            (Some(user), Some(project)) => format!("{user} in {project}"),
+            (None, Some(project)) => format!("project {project}"),
+            (_, None) => "others".into(),
+        }
+    }
+
+    /// Lists what is held, such as `8 CPUs and 1 GPU`.
+    pub fn resources(&self) -> String {
+        let gpu_permille = (self.gpus * 1000.0).round() as u32;
+        let resources = Resources { cpus: self.cpus, memory_bytes: self.memory_bytes, gpu_permille, disk_bytes: 0 };
+        forge_contract::message::describe(resources)
+    }
 }
 
 /// The number of candidates that remain after applying one more filter.

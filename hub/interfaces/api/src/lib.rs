@@ -64,6 +64,7 @@ pub mod resources;
 pub mod retention;
 pub mod running;
 pub mod saving;
+pub mod scheduling;
 mod schema;
 pub mod set_aside;
 pub mod shard;

@@ -121,6 +121,9 @@ pub enum HubToAgent {
     SalvageAck { lease: LeaseId },
     /// Attempt stream, first message. `spec` is that of [`Question`].
     Question { spec: Digest, assign: Assign },
+    /// Control stream: asks the agent to stop these tasks as it would in a drain, and to deliver their results. It is
+    /// sent only to agents with the feature `preempt`, and may be repeated.
+    Preempt(Vec<LeaseId>),
 }
 
 /// The Python workers of one client process or executor.

@@ -1,10 +1,17 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
-use forge_api::explain::{AgentVerdict, Cost, Explanation, FunnelStep};
+use forge_api::explain::{AgentVerdict, Cost, Explanation, FunnelStep, Holder};
 use forge_api::remedy::Suggestion;
+use forge_api::scheduling::{AssignmentExplanation, ComparedAgent, PlacementCost, RuledOut};
+use forge_event::{EventIndex, ProjectId, Resources};
+use forge_projections::World;
 use forge_projections::explain as source;
 
-/// Converts an explanation. The caller adds `last_failure`, which comes from the log rather than from the state.
+/// Maximum number of people who are named as holding what a shard waits for.
+const NAMED_HOLDERS_MAX: usize = 10;
+
+/// Converts an explanation. The caller adds `holders`, which depend on who asks, and `last_failure`, which comes from the
+/// log rather than from the state.
 pub fn explanation(source: source::Explanation) -> Explanation {
     let step = |source::Step { filter, remaining }| FunnelStep { filter, remaining };
     let agent = |agent: source::AgentVerdict| AgentVerdict {
@@ -36,5 +43,61 @@ pub fn explanation(source: source::Explanation) -> Explanation {
         reuse: Vec::new(),
         pools: Vec::new(),
         attempts: Vec::new(),
+        holders: Vec::new(),
+        latest_start: source.latest_start.map(|at| at.to_string()),
+    }
+}
+
+/// Lists who is using the agents that a shard waits for. For a caller who sees only the project `tenant`, all other
+/// projects are one entry without names. So are the smallest holders, if there are too many.
+pub fn holders(holders: &[source::Holder], world: &World, tenant: Option<ProjectId>) -> Vec<Holder> {
+    let entry = |project, user, Resources { cpus, memory_bytes, gpu_permille, .. }| Holder {
+        project,
+        user,
+        cpus,
+        memory_bytes,
+        gpus: f64::from(gpu_permille) / 1000.0,
+    };
+    let mut entries = Vec::new();
+    let mut rest = Resources::NONE;
+    for &source::Holder { project, user, resources } in holders {
+        if tenant.is_none_or(|tenant| tenant == project) && entries.len() < NAMED_HOLDERS_MAX {
+            let user = world.tenants.users().get(user).map(|user| user.name.clone());
+            entries.push(entry(Some(world.tenants[project].name.clone()), user, resources));
+        } else {
+            rest = rest.plus(resources);
+        }
+    }
+    if rest != Resources::NONE {
+        entries.push(entry(None, None, rest));
+    }
+    entries
+}
+
+/// Converts the explanation of the assignment at `index`.
+pub fn assignment(attempt: String, index: EventIndex, source: source::AssignmentExplanation) -> AssignmentExplanation {
+    let milliseconds = |us: u128| u64::try_from(us / 1000).unwrap_or(u64::MAX);
+    let compared = source.compared.into_iter().map(|agent| ComparedAgent {
+        id: agent.id.map(|id| id.to_string()),
+        verdict: agent.verdict.into(),
+        cost: agent.cost.map(|cost| PlacementCost {
+            total_ms: cost.total_ns() as f64 / 1e6,
+            run_ms: milliseconds(cost.run_us),
+            latency_ms: milliseconds(cost.latency_us.into()),
+            download_ms: milliseconds(cost.download_us.into()),
+            load_percent: cost.load_permille / 10,
+            region_penalty_percent: cost.region_penalty_permille as f64 / 10.0,
+            reliability_percent: f64::from(cost.reliability_permille) / 10.0,
+        }),
+    });
+    AssignmentExplanation {
+        attempt,
+        assigned_index: index.0,
+        agent: source.agent.to_string(),
+        why_job: source.why_job,
+        why_agent: source.why_agent,
+        compared: compared.collect(),
+        others: source.others.into_iter().map(|(reason, count)| RuledOut { reason, count }).collect(),
+        asked: source.asked,
     }
 }

@@ -18,7 +18,7 @@ pub use agent::{
 };
 pub use cluster::{outages, payout, retention, verification_settings};
 pub use cluster_summary::cluster_summary;
-pub use explanation::explanation;
+pub use explanation::{assignment, explanation, holders};
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};
 pub use live::live_usage;
 pub use pool::{pool, pool_warnings};

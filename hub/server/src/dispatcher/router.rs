@@ -39,6 +39,8 @@ pub enum SessionEvent {
     },
     /// The scheduler wants this task back unless it has started.
     MoveRequested(LeaseId),
+    /// The agent has to stop this task.
+    PreemptionOrdered(LeaseId),
     /// Resynchronise from the state: events were dropped, or the session may have been closed.
     Resync,
     /// The set of node addresses changed.
@@ -313,6 +315,7 @@ fn route_batch(hub: &Hub, sessions: &Sessions, batch: &CommittedBatch) {
                 shards: e.shards.clone(),
                 reason: CancelReason::Revoked(e.reason),
             }),
+            Event::PreemptionOrdered(e) => sessions.notify(e.agent, || SessionEvent::PreemptionOrdered(e.lease())),
             Event::MoveRequested(e) => sessions.notify(e.agent, || SessionEvent::MoveRequested(e.lease())),
             Event::AgentJoined(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::AgentLost(e) => sessions.notify(e.agent, || SessionEvent::Resync),

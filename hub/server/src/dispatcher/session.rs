@@ -90,6 +90,8 @@ struct Session<'a, C: Connection> {
     checkpoint_pending: bool,
     /// Whether attachments have been queued since the last flush.
     has_packed: bool,
+    /// Has a permit for each byte of attachments that may wait here for their project to have room.
+    waiting_room: Arc<tokio::sync::Semaphore>,
     /// When the agent may next ask about its cache.
     cached_at: Instant,
     /// The projects to which the agent has proved that it once had access.
@@ -142,6 +144,7 @@ impl<'a, C: Connection> Session<'a, C> {
             tasks_max: 2 * forge_protocol::limits::attempt_streams_max(cpus) as usize,
             checkpoint_pending: false,
             has_packed: false,
+            waiting_room: super::packs::waiting_room(),
             cached_at: Instant::now(),
             granted_projects: BTreeSet::new(),
             ended: false,
@@ -382,6 +385,7 @@ impl<'a, C: Connection> Session<'a, C> {
             Some(SessionEvent::MoveRequested(lease)) => {
                 Box::pin(self.send_control(&HubToAgent::HandBack(vec![lease]))).await
             }
+            Some(SessionEvent::PreemptionOrdered(lease)) => Box::pin(self.send_preemptions(vec![lease])).await,
             Some(SessionEvent::Resync) => self.resync(),
             Some(SessionEvent::HubsChanged) => self.send_hubs(),
             // The agent's next session replaces this one in the log. If there is none, this one is closed as stale.

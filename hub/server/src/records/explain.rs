@@ -8,7 +8,7 @@ use crate::requester::Requester;
 use forge_api::Problem;
 use forge_api::explain::{Explanation, PoolVerdict, Reason};
 use forge_api::task::TaskState;
-use forge_event::{AgentId, ShardId, ShardIndex, Timestamp};
+use forge_event::{AgentId, ProjectId, ShardId, ShardIndex, Timestamp};
 use forge_projections::World;
 use forge_projections::agents::Pool;
 use forge_projections::explain::{Audience, Explainer, reuse};
@@ -16,7 +16,8 @@ use forge_projections::explain::{Audience, Explainer, reuse};
 /// Number of a task's latest attempts that are listed.
 const ATTEMPTS_MAX: usize = 10;
 
-/// Explains a job or one of its shards, as far as the state can.
+/// Explains a job or one of its shards, as far as the state can. `tenant` is the only project that the caller sees, if
+/// there is such a limit.
 ///
 /// # Errors
 /// 404 if the job skips the shard.
@@ -24,7 +25,7 @@ pub fn job(
     job: FoundJob<'_>,
     shard: Option<ShardIndex>,
     now: Timestamp,
-    audience: Audience,
+    (audience, tenant): (Audience, Option<ProjectId>),
     sees_pool: impl Fn(&Pool) -> bool,
 ) -> Result<Explanation, Problem> {
     let FoundJob { id, record, world, hub, .. } = job;
@@ -32,7 +33,9 @@ pub fn job(
         Some(shard) => (format!("shard {id}.{shard}"), Explainer(world).shard(ShardId { job: id, shard }, audience)),
         None => (format!("job {id}"), Explainer(world).job(id, audience)),
     };
-    let mut explanation = bodies::explanation(found.ok_or_else(|| Problem::not_found(subject))?);
+    let found = found.ok_or_else(|| Problem::not_found(subject))?;
+    let holders = bodies::holders(&found.holders, world, tenant);
+    let mut explanation = Explanation { holders, ..bodies::explanation(found) };
     if world.is_unlimited(record.project()) {
         explanation.cost = None;
     }

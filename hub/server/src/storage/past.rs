@@ -252,6 +252,24 @@ impl PastStates {
         result.await.unwrap_or(Err(PastError::Busy))
     }
 
+    /// Returns the state before the batch that contains an event, and that batch.
+    ///
+    /// # Errors
+    /// As for [`PastStates::state_at`].
+    pub async fn batch_with(
+        self: &Arc<Self>,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+        index: EventIndex,
+    ) -> Result<(Arc<World>, ReadBatch), PastError> {
+        if index <= self.hub.horizon() {
+            return Err(horizon::error_at(self.hub.log().as_ref(), index).into());
+        }
+        let read = self.hub.log().read(index).next().await.ok_or(ReadError::Incomplete { from: index })??;
+        let before = Moment::Event(EventIndex(read.batch.expected.events));
+        Ok((self.state_at(project, user, before).await?, read))
+    }
+
     /// Adds the ledger entries of `credit.voided` events, which the log does not store, by replaying their batches.
     ///
     /// # Errors
@@ -273,9 +291,8 @@ impl PastStates {
             if !incomplete.contains_key(&index) {
                 continue;
             }
-            let read = self.hub.log().read(index).next().await.ok_or(ReadError::Incomplete { from: index })??;
-            let before = Moment::Event(EventIndex(read.batch.expected.events));
-            let mut world = Arc::unwrap_or_clone(self.state_at(project, user, before).await?);
+            let (before, read) = self.batch_with(project, user, index).await?;
+            let mut world = Arc::unwrap_or_clone(before);
             let mut exporter = Exporter::new(index, read.batch.last());
             let folded = exporter.fold(&mut world, recorded(&read), self.hub.adapters());
             folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;

@@ -139,6 +139,10 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
                 line!(info, index, "verification setting changed", setting = setting.name(), value, key);
             }
         }
+        Event::SchedulingChanged(e) => {
+            let preempt_after_ms = e.preempt_after.map(|after| after.0);
+            line!(info, index, "scheduling settings changed", preempt_after_ms, key);
+        }
         Event::RetentionChanged(e) => {
             let retire_after_ms = e.retire_after.map(|delay| delay.0);
             let period = e.period.map(|period| period.map_or("none".into(), show_period));

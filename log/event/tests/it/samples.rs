@@ -467,6 +467,8 @@ pub fn events() -> Vec<Event> {
         forge_event::NodeInviteRevoked { invite: EventIndex(8) }.into(),
         forge_event::ClusterDeclared { node_count: 3 }.into(),
         forge_event::ClusterFormed { voters: vec![NodeId(1), NodeId(2), NodeId(3)] }.into(),
+        forge_event::SchedulingChanged { preempt_after: Some(DurationMs(600_000)) }.into(),
+        forge_event::PreemptionOrdered { job, agent, shard: 17, attempt: 1, for_job: JobId(1900), for_shard: 3 }.into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

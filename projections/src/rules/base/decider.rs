@@ -5,15 +5,16 @@
 //! A *batch* is some facts and the decisions that follow from them. Its size is limited, so rules may leave a *backlog*
 //! of decisions, for which the leader starts another batch at once.
 
+use super::inquiry::{Inquiry, Placement, Turn};
 use crate::adapter::Adapters;
 use crate::random::Random;
-use crate::scheduler::WithheldAgents;
+use crate::scheduler::{Withheld, WithheldAgents};
 use crate::world::World;
 use alloc::vec::Vec;
-use core::cell::Cell;
+use core::cell::{Cell, RefCell};
 use core::ops::Deref;
 use forge_event::limits::BATCH_BYTES_MAX;
-use forge_event::{DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
+use forge_event::{AgentId, DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
 
 /// Maximum number of shards that one batch assigns.
 const ASSIGNED_SHARDS_MAX: u64 = 8192;
@@ -69,6 +70,8 @@ pub struct Decider<'a> {
     /// The number of the batch's requests to review an escrow that have been taken up.
     pub escrow_review_count: usize,
     agenda: &'a mut Agenda,
+    /// Set only while a past batch is decided again, to explain one of its assignments.
+    inquiry: Option<&'a RefCell<Inquiry>>,
     has_backlog: bool,
     /// The earliest time at which a search of this batch wants to be repeated.
     wait_ends_at: Cell<Option<Timestamp>>,
@@ -77,7 +80,12 @@ pub struct Decider<'a> {
 }
 
 impl<'a> Decider<'a> {
-    pub(in crate::rules) fn new(world: &'a mut World, agenda: &'a mut Agenda, adapters: &'a dyn Adapters) -> Self {
+    pub(in crate::rules) fn new(
+        world: &'a mut World,
+        agenda: &'a mut Agenda,
+        adapters: &'a dyn Adapters,
+        inquiry: Option<&'a RefCell<Inquiry>>,
+    ) -> Self {
         Decider {
             world: ReadOnly(world),
             adapters,
@@ -86,6 +94,7 @@ impl<'a> Decider<'a> {
             forfeit_count: 0,
             escrow_review_count: 0,
             agenda,
+            inquiry,
             has_backlog: false,
             wait_ends_at: Cell::new(None),
             decisions: Vec::new(),
@@ -164,6 +173,31 @@ impl<'a> Decider<'a> {
             self.wake_at(self.world.at.after(RESAMPLE_AFTER));
         }
         sample
+    }
+
+    /// Tells the inquiry, if there is one, which rule lets a job have the next assignment.
+    pub fn note_turn(&self, turn: Turn) {
+        if let Some(inquiry) = self.inquiry {
+            inquiry.borrow_mut().turn = Some(turn);
+        }
+    }
+
+    /// Tells the inquiry how an agent has been chosen. `describe` is called only if that is of interest.
+    pub fn note_placement(&self, describe: impl FnOnce() -> Placement) {
+        if let Some(inquiry) = self.inquiry
+            && inquiry.borrow().is_near(&self.world)
+        {
+            let placement = describe();
+            inquiry.borrow_mut().placements.push(placement);
+        }
+    }
+
+    /// Tells the inquiry, if there is one, that the next event assigns shards of a job to an agent.
+    pub fn note_assignment(&self, job: JobId, agent: AgentId) {
+        if let Some(inquiry) = self.inquiry {
+            let is_backfill = matches!(self.withheld.get(&agent), Some(Withheld::Until(_)));
+            inquiry.borrow_mut().conclude(&self.world, (job, agent), is_backfill);
+        }
     }
 
     /// Returns whether the batch may assign more shards.

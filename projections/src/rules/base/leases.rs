@@ -46,6 +46,7 @@ pub fn grant(d: &mut Decider<'_>, assignment: Assignment) {
     let Assignment { job, agent, shards, batch_size, attempt, role } = assignment;
     let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
     let epoch = d.world.agents[agent].epoch;
+    d.note_assignment(job, agent);
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
     if let Some(withheld) = d.withheld.get_mut(&agent) {
         d.world.scheduler.replan(agent, withheld);

@@ -8,6 +8,7 @@ pub mod candidates;
 pub mod decider;
 pub mod funding;
 pub mod history;
+pub mod inquiry;
 pub mod jobs;
 pub mod leases;
 pub mod payments;

@@ -107,7 +107,7 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     world.aggregation.accumulators_mut().add_stage(project, (e.job, number), job.bind(number, adapters), free_bytes);
     // The first stage is queued by the `job.admitted` event that follows.
     if is_admitted {
-        world.scheduler.queue_shards(e.job, job, &[stage.shards], stage.planned);
+        world.scheduler.queue_shards(e.job, job, &[stage.shards], stage.planned, world.elapsed());
     }
     // For explanations, record the event that planned the stage as the cause of this one.
     world.batch.record_cause(stage.planned);

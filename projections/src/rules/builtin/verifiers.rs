@@ -292,9 +292,12 @@ fn find(d: &Decider<'_>, eligibility: &Eligibility<'_>, pending: &Pending) -> Ve
     let sample =
         || world.agents.connected_from_random(Random(seed)).take(seen_max).filter(|id| has_room(id) && is_eligible(id));
     let best = || {
-        world.scheduler.best_agent((job, &world.jobs[job], check.result.lease.shard), demand, |id| {
-            is_eligible(&id) && has_room(&id)
-        })
+        world.scheduler.best_agent(
+            (job, &world.jobs[job], check.result.lease.shard),
+            demand,
+            |id| is_eligible(&id) && has_room(&id),
+            |_, _| (),
+        )
     };
     if let Some(agent) = sample().find(is_new_provider).or_else(|| sample().next()).or_else(best) {
         return VerifierSearch::Free(agent);

@@ -178,5 +178,5 @@ pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adap
     world.jobs.add_tasks(e.job, stage, summary);
     // The job holds the blobs of the new tasks, so that they cannot be deleted before those tasks run.
     blobs::reference_inputs(world, e.job, &e.inputs);
-    world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[tasks], world.batch.index);
+    world.scheduler.queue_shards(e.job, &world.jobs[e.job], &[tasks], world.batch.index, world.elapsed());
 }

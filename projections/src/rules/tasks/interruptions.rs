@@ -149,7 +149,9 @@ fn preemption_refusal(world: &World, agent: AgentId, lease: LeaseId) -> Option<R
     let reason = if work.race(lease.shard).is_some_and(|race| race.running.len() > 1) {
         // Other attempts at the task are still running, and accepting this one's result would revoke them.
         RevokeReason::Raced
-    } else if work.history(lease.shard).has_reached(AttemptLimit::Preemptions) {
+    } else if work.history(lease.shard).has_reached(AttemptLimit::Preemptions)
+        && !world.scheduler.preemptions().is_ordered(lease)
+    {
         RevokeReason::PreemptedTooOften
     } else {
         return None;

@@ -39,6 +39,8 @@ pub struct Finished {
     starts: Vec<AttemptStart>,
     /// The checkpoints that these attempts have uploaded, by task.
     checkpoints: BTreeMap<ShardIndex, Upload>,
+    /// The tasks that the hub had told the agent to stop.
+    ordered_to_stop: Vec<ShardIndex>,
 }
 
 impl Finished {
@@ -51,7 +53,12 @@ impl Finished {
         // An agent's chain lists the results that it has delivered, in order. Results are decided in order of arrival,
         // so those of `e` start at the oldest undecided one.
         let (_, position) = world.aggregation.chains().undecided().front()?;
-        let mut finished = Finished { outcomes: Vec::new(), starts: Vec::new(), checkpoints: BTreeMap::new() };
+        let mut finished = Finished {
+            outcomes: Vec::new(),
+            starts: Vec::new(),
+            checkpoints: BTreeMap::new(),
+            ordered_to_stop: Vec::new(),
+        };
         for UnsignedResult { lease, inline, .. } in
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)
         {
@@ -67,6 +74,11 @@ impl Finished {
             if let (Some(digest), Some(assigned)) = (parts[0].checkpoint, world.upload_grant(e.agent, *lease)) {
                 let (_, upload) = world.tenants.blobs().other_uploads(e.job, (assigned, lease.shard), digest);
                 finished.checkpoints.extend(upload.map(|upload| (lease.shard, upload)));
+            }
+            if world.scheduler.preemptions().is_ordered(*lease) {
+                finished
+                    .ordered_to_stop
+                    .extend(lease.shard..lease.shard + parts.iter().map(|part| part.count).sum::<u32>());
             }
             finished.outcomes.push(parts);
             let grant =
@@ -121,6 +133,9 @@ impl Finished {
         adapters: &dyn Adapters,
     ) {
         if let Some(reason) = Self::reason_to_rerun(world, lease, start, part) {
+            let has_stopped = matches!(reason, RequeueReason::Preempted | RequeueReason::Checkpointed);
+            let was_ordered = has_stopped && self.ordered_to_stop.contains(&lease.shard);
+            let reason = if was_ordered { RequeueReason::PreemptedForShare } else { reason };
             return self.run_again(world, agent, lease, start, part, reason);
         }
         let has_succeeded = part.verdict == TaskVerdict::Succeeded;

@@ -207,6 +207,10 @@ impl Runner {
                 let retire_after = command.text("after").map(|text| DurationMs(milliseconds(&text)));
                 self.hub.api_fact(RetentionChanged { retire_after, period: None })
             }
+            ["configure", "preemption"] => {
+                let preempt_after = command.text("after").map(|text| DurationMs(milliseconds(&text)));
+                self.hub.api_fact(forge_event::SchedulingChanged { preempt_after })
+            }
             ["configure", "verification"] => {
                 let named =
                     VerificationSetting::ALL.into_iter().filter(|setting| command.text(setting.name()).is_some());
@@ -338,6 +342,11 @@ impl Runner {
             kinds: command.list("kinds"),
             time_left: command.options.get("stays").map(|time| DurationMs(milliseconds(time))),
             is_ephemeral: command.has("ephemeral"),
+            features: if command.has("preempts") {
+                Some(["fake/1", "fake/5", "preempt"].into_iter().collect())
+            } else {
+                None
+            },
             commands: CommandConsent {
                 projects: command.list("commands").into_iter().map(id_or_name).collect(),
                 network: command.has("network"),

@@ -80,6 +80,9 @@ impl Runner {
             "job.agent_readmitted" => format!("{agent} to {job}"),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
             "move.requested" => format!("{job}/{} from {agent} to {}", text("shard"), self.name_of(&text("target"))),
+            "preemption.ordered" => {
+                format!("{job}/{} on {agent} for {}", text("shard"), self.name_of(&text("for_job")))
+            }
             "lease.revoked" => format!("{} on {agent}, attempt {attempt}, {}", shards(), text("reason")),
             "result.accepted" => format!("{} from {agent}, attempt {attempt}", shards()),
             "result.rejected" => format!("{} from {agent}, attempt {attempt}, {}", shards(), text("code")),
@@ -264,6 +267,17 @@ impl Runner {
             let by = agent.excluded_by.as_ref().map_or(String::new(), |by| format!(" by {by}"));
             let runs = agent.lease.map_or(String::new(), |runs| format!(", running {runs}"));
             lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id.to_string()), agent.verdict));
+        }
+        if let Some(at) = e.latest_start {
+            let holders = e
+                .holders
+                .iter()
+                .map(|it| format!("{} has {}", self.name_of(&it.project.to_string()), it.resources.cpus));
+            lines.push(format!(
+                "  starts within {}s; CPUs: {}",
+                at.since(world.at).0 / 1000,
+                Vec::from_iter(holders).join(", ")
+            ));
         }
         lines.extend(e.suggestions.into_iter().map(suggestion));
         lines.join("\n")

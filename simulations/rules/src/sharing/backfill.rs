@@ -92,7 +92,7 @@ pub fn run(seed: u64, job_count: usize) -> Run {
     let arrivals = workload(seed, job_count);
     let mut fleet = Fleet::new(fleet::hub(seed), vec![PROJECT]);
     for cpus in MACHINES {
-        fleet.add_machine(cpus);
+        fleet.add_machine(cpus, true);
     }
     let mut jobs = Vec::new();
     let mut starts = BTreeMap::new();
@@ -103,7 +103,7 @@ pub fn run(seed: u64, job_count: usize) -> Run {
         let now = fleet.next_time().into_iter().chain(arrival.map(|(at, _)| at)).min().expect("a job has stalled");
         fleet.step(now);
         if let Some((_, task)) = arrival.filter(|(at, _)| *at <= now) {
-            jobs.push(fleet.submit(task, 1));
+            jobs.push(fleet.submit_as((PROJECT, "ada"), task, 1));
         }
         fleet.receive(|_, event| {
             if let Event::ShardAssigned(e) = event {

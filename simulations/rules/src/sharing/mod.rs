@@ -1,8 +1,10 @@
-//! Long tasks that compete for a busy fleet: how well backfill uses the machines.
+//! Long tasks that compete for a busy fleet: how well backfill uses the machines, and whether preemption is fair.
 
 pub mod backfill;
 mod easy;
 mod fleet;
+pub mod preemption;
+mod shares;
 
 /// A task as its user submits it, and how long it really takes.
 #[derive(Clone, Copy, Debug)]

@@ -69,7 +69,7 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let main = html! {
         (page_header(&format!("Task {number}"), Some(summary), neighbours))
         (details(&session, &job, &task).await)
-        @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+        @if let Some(explanation) = &explanation { (explanation::section(&session, explanation)) }
     };
     let is_live = matches!(task.state, TaskState::Queued | TaskState::Running);
     let title = format!("Task {number} of {}", name_of(&job));

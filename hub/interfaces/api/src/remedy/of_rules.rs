@@ -104,6 +104,7 @@ impl From<Remedy> for Suggestion {
             }
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),
             SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
+            EnablePreemption => row!("ask an operator to turn on preemption", "forge cluster set --preempt-after 10m"),
             ReleaseAgent => row!("have an operator release an agent", "forge agent quarantine --disable AGENT"),
             ClearAgent(project, agent) => {
                 let project = shell_word(&project);

@@ -177,6 +177,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ),
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
         ("hand_back", HubToAgent::HandBack(vec![lease()])),
+        ("preempt", HubToAgent::Preempt(vec![lease()])),
         ("salvage_ack", HubToAgent::SalvageAck { lease: lease() }),
         ("question", HubToAgent::Question { spec: Digest([5; 32]), assign }),
     ]

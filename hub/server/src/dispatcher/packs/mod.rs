@@ -1,6 +1,9 @@
 //! Packs: the attachments of many results of one job, stored as one blob.
 //!
 //! A result is submitted only once its pack is on a quorum and in the log, so a row never refers to bytes that may be lost.
+//!
+//! Attachments wait in memory meanwhile, and each project has a limit on that. If a project is at its limit, its further
+//! attachments wait in their sessions. Those sessions go on, because their agents may also work for other projects.
 
 mod machine;
 
@@ -10,7 +13,8 @@ use crate::storage::blobs::{BlobError, BlobStore, LimitError, Writer};
 use bytes::Bytes;
 use forge_event::{BlobRecorded, Digest, JobId, Place, ProjectId};
 use forge_projections::{CommandError, Rejection};
-use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
+use forge_protocol::limits::{ATTACHMENT_BYTES_MAX, ATTACHMENTS_IN_FLIGHT_BYTES};
+use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use machine::Packs;
 use std::collections::BTreeMap;
@@ -23,6 +27,8 @@ use tokio::time::Instant;
 const WAITING_BYTES_MAX: usize = 512 << 20;
 /// The same for one project, whose packs may be stuck behind its own uploads.
 const PROJECT_WAITING_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
+/// The same for the attachments that wait in one session. An agent that keeps to the protocol sends fewer.
+const SESSION_WAITING_BYTES_MAX: usize = 2 * ATTACHMENTS_IN_FLIGHT_BYTES;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_tasks::command::PACK_BYTES_MAX);
@@ -58,39 +64,83 @@ impl Default for Packer {
     }
 }
 
+/// Returns the room for the attachments that wait in one session.
+pub(super) fn waiting_room() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(SESSION_WAITING_BYTES_MAX))
+}
+
 impl Packer {
     /// Queues the attachment of a task that ran for `duration`, and returns its future place.
     ///
-    /// Call [`Packer::flush`] once the other results that have arrived with it are queued too.
+    /// Call [`Packer::flush`] once the other results that have arrived with it are queued too. `session_room` is
+    /// the session's [`waiting_room`].
     pub fn add(
-        &self,
+        self: &Arc<Self>,
         hub: &Hub,
         job: JobId,
         contents: Bytes,
         duration: Duration,
+        session_room: &Arc<Semaphore>,
+    ) -> BoxFuture<'static, Result<Place, PackError>> {
+        match hub.read(|world| world.jobs.get(job).map(|job| (job.project(), job.running_count()))) {
+            Some((project, running_count)) => {
+                let wait = machine::wait_for_others(duration, running_count);
+                self.add_of_project((project, job), contents, wait, session_room)
+            }
+            None => std::future::ready(Err(PackError::JobEnded)).boxed(),
+        }
+    }
+
+    /// Queues an attachment as soon as its project has room. It then waits up to `wait` for others to share its pack.
+    fn add_of_project(
+        self: &Arc<Self>,
+        (project, job): (ProjectId, JobId),
+        contents: Bytes,
+        wait: Duration,
+        session_room: &Arc<Semaphore>,
+    ) -> BoxFuture<'static, Result<Place, PackError>> {
+        let bytes = contents.len() as u32;
+        let project_room = self.room_of(project);
+        if let Ok(permit) = project_room.clone().try_acquire_many_owned(bytes) {
+            return self.queue(job, contents, wait, permit).boxed();
+        }
+        let waiting = session_room.clone().try_acquire_many_owned(bytes);
+        let packer = self.clone();
+        Box::pin(async move {
+            let waiting = waiting.map_err(|_| PackError::Unavailable)?;
+            let permit = project_room.acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+            drop(waiting);
+            let place = packer.queue(job, contents, wait, permit);
+            packer.flush();
+            place.await
+        })
+    }
+
+    fn room_of(&self, project: ProjectId) -> Arc<Semaphore> {
+        let mut rooms = self.project_rooms.lock().unwrap_or_else(PoisonError::into_inner);
+        rooms.entry(project).or_insert_with(|| Arc::new(Semaphore::new(PROJECT_WAITING_BYTES_MAX))).clone()
+    }
+
+    /// Adds an attachment to its job's next pack, unless the whole node has no room.
+    fn queue(
+        &self,
+        job: JobId,
+        contents: Bytes,
+        wait: Duration,
+        of_project: OwnedSemaphorePermit,
     ) -> impl Future<Output = Result<Place, PackError>> + use<> {
         let (reply, place) = oneshot::channel();
         let bytes = contents.len();
-        match hub.read(|world| world.jobs.get(job).map(|job| (job.project(), job.running_count()))) {
-            Some((project, running_count)) => {
-                if let Some(room) = self.take_room(project, bytes as u32) {
-                    let wait = machine::wait_for_others(duration, running_count);
-                    self.packs().add(job, Member { contents, reply, _room: room }, bytes, wait, Instant::now());
-                }
-            }
-            None => {
-                let _ = reply.send(Err(PackError::JobEnded));
-            }
+        if let Ok(of_node) = self.room.clone().try_acquire_many_owned(bytes as u32) {
+            self.packs().add(
+                job,
+                Member { contents, reply, _room: [of_project, of_node] },
+                bytes,
+                wait,
+                Instant::now(),
+            );
         }
         async { place.await.unwrap_or(Err(PackError::Unavailable)) }
-    }
-
-    /// Reserves memory for an attachment, if both the node and the project have room.
-    fn take_room(&self, project: ProjectId, bytes: u32) -> Option<[OwnedSemaphorePermit; 2]> {
-        let mut rooms = self.project_rooms.lock().unwrap_or_else(PoisonError::into_inner);
-        let project_room = rooms.entry(project).or_insert_with(|| Arc::new(Semaphore::new(PROJECT_WAITING_BYTES_MAX)));
-        let of_project = project_room.clone().try_acquire_many_owned(bytes).ok()?;
-        Some([of_project, self.room.clone().try_acquire_many_owned(bytes).ok()?])
     }
 
     /// Has the packs that are due written.
@@ -216,12 +266,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_project_cannot_take_all_room() {
-        let packer = Packer::default();
-        let take = |project| packer.take_room(ProjectId(project), ATTACHMENT_BYTES_MAX as u32);
-        let held = Vec::from_iter(std::iter::from_fn(|| take(1)));
-        assert!(take(2).is_some(), "another project is turned away after {} attachments", held.len());
-        drop(held);
-        assert!(take(1).is_some(), "the room has not come back");
+    fn project_without_room_waits_and_holds_up_neither_its_session_nor_other_projects() {
+        let packer = Arc::new(Packer::default());
+        let session_room = waiting_room();
+        let contents = Bytes::from(vec![0; ATTACHMENT_BYTES_MAX]);
+        let add =
+            |id| packer.add_of_project((ProjectId(id), JobId(id)), contents.clone(), Duration::ZERO, &session_room);
+        let held_bytes = || WAITING_BYTES_MAX - packer.room.available_permits();
+        let _held = Vec::from_iter((0..PROJECT_WAITING_BYTES_MAX / ATTACHMENT_BYTES_MAX).map(|_| add(1)));
+
+        // `Unavailable` would close the session.
+        let mut waiting = Vec::from_iter((0..SESSION_WAITING_BYTES_MAX / ATTACHMENT_BYTES_MAX).map(|_| add(1)));
+        assert!(waiting.iter_mut().all(|place| place.now_or_never().is_none()));
+        assert_eq!(held_bytes(), PROJECT_WAITING_BYTES_MAX);
+        assert_eq!(add(1).now_or_never(), Some(Err(PackError::Unavailable)), "a session's room is bounded");
+        let _other = add(2);
+        assert_eq!(held_bytes(), PROJECT_WAITING_BYTES_MAX + ATTACHMENT_BYTES_MAX, "another project is turned away");
+
+        let (_, written) = packer.take_ready().expect("a pack is full");
+        drop(written);
+        let before = held_bytes();
+        assert!((&mut waiting[0]).now_or_never().is_none());
+        assert_eq!(held_bytes(), before + ATTACHMENT_BYTES_MAX, "the waiting attachment has not moved up");
     }
 }

@@ -197,7 +197,9 @@ impl<C: Connection> Session<'_, C> {
             Some(attachment) if delivery.checks.bits == 0 && self.machine.holds(delivery.lease) => {
                 let duration_ms = TaskResult::decode(&delivery.bytes).map_or(0, |result| result.duration_ms);
                 let duration = Duration::from_millis(duration_ms);
-                let place = self.dispatcher.packer.add(self.hub, delivery.lease.job, attachment.contents, duration);
+                let job = delivery.lease.job;
+                let place =
+                    self.dispatcher.packer.add(self.hub, job, attachment.contents, duration, &self.waiting_room);
                 self.has_packed = true;
                 self.push(place.map(|place| StreamResult::Packed { delivery, place }));
             }

@@ -73,6 +73,21 @@ impl<C: Connection> Session<'_, C> {
         }
         self.send_raised_times(&shards).await;
         self.repeat_move_requests(&shards).await;
+        // The agent or this session may have missed an order.
+        self.send_preemptions(shards.iter().map(|(lease, _)| *lease).collect()).await;
+    }
+
+    /// Tells the agent to stop those of these tasks that the scheduler has preempted.
+    pub(super) async fn send_preemptions(&mut self, mut leases: Vec<LeaseId>) {
+        self.hub.read(|world| {
+            // The agent may have been restarted with an older build since the order.
+            let features = world.agents.get(self.agent).and_then(|agent| agent.capabilities.features.as_ref());
+            let can_preempt = || features.is_some_and(|features| features.contains(forge_event::Features::PREEMPT));
+            leases.retain(|lease| world.scheduler.preemptions().is_ordered(*lease) && can_preempt());
+        });
+        if !leases.is_empty() {
+            self.send_control(&HubToAgent::Preempt(leases)).await;
+        }
     }
 
     /// Asks again for the reported tasks that should move, in case the agent or this session has missed the request.

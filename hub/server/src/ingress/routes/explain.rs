@@ -1,16 +1,20 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
 use super::shards::with_history_warning;
+use crate::bodies;
 use crate::ingress::event_stream::last_failure;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use crate::ingress::view::View;
-use crate::records::{JobSnapshot, explain};
+use crate::records::history::past_problem;
+use crate::records::{JobSnapshot, explain, shards};
 use axum::extract::Path;
-use forge_api::Problem;
 use forge_api::explain::Explanation;
-use forge_event::ShardIndex;
+use forge_api::scheduling::AssignmentExplanation;
+use forge_api::{Code, Problem};
+use forge_event::{AgentId, EventIndex, ShardIndex};
 use forge_projections::World;
+use forge_projections::explain::{Unexplained, assignment};
 
 /// Explains a job's current state and what it is waiting for.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", operation_id = "explainJob", tag = "explain", params(("id" = String, Path)),
@@ -35,8 +39,8 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Responds with the explanation of a job or shard, including what its earlier attempts reported.
 async fn respond(request: &ApiRequest, view: &View, snapshot: &JobSnapshot, shard: Option<ShardIndex>) -> ApiResult {
     let job = snapshot.get();
-    let mut explanation =
-        explain::job(job, shard, view.now(), request.audience(), |pool| request.access.sees_pool(job.world, pool))?;
+    let sees_pool = |pool: &_| request.access.sees_pool(job.world, pool);
+    let mut explanation = explain::job(job, shard, view.now(), (request.audience(), request.tenant), sees_pool)?;
     if let Some(task) = shard
         && job.record.has_tasks()
     {
@@ -45,6 +49,41 @@ async fn respond(request: &ApiRequest, view: &View, snapshot: &JobSnapshot, shar
         explanation.last_failure = last_failure(request, view, job.id, shard, job.index()).await?;
     }
     Ok(view.json(job.index(), &explanation))
+}
+
+/// Explains why an attempt went to its agent.
+///
+/// The hub makes the decision again from the log, so it needs the events up to the assignment.
+#[utoipa::path(get, path = "/v1/attempts/{id}/explain", operation_id = "explainAttempt", tag = "explain",
+    params(("id" = String, Path, example = "j1842.17.1"),
+        ("agent" = Option<String>, Query, description = "Also say what became of this agent. Needs the permission to inspect agents.")),
+    responses((status = 200, body = AssignmentExplanation)), security(("key" = ["read-jobs"])))]
+pub async fn attempt(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let missing = || Problem::not_found(format!("attempt {id}"));
+    let audience = request.audience();
+    let asked =
+        request.parse_parameter("agent", |text| text.parse::<AgentId>().map_err(|_| "expected an agent's ID"))?;
+    if asked.is_some() && !audience.sees_agents() {
+        return Err(Problem::new(Code::Forbidden, "this API key may not inspect agents")
+            .with_fix("leave out the agent, or ask an operator")
+            .into());
+    }
+    let view = request.view().await?;
+    let (shard_id, _) = id.rsplit_once('.').ok_or_else(missing)?;
+    let (job, shard) = view.shard(&request, shard_id)?;
+    let attempts = shards::one(&request, &request.rest.history, &job, shard, audience).await?.attempts;
+    let attempt = attempts.iter().find(|attempt| attempt.id == id).ok_or_else(missing)?;
+
+    let index = EventIndex(attempt.assigned_index);
+    let (before, read) =
+        request.rest.past.batch_with(request.tenant, request.user, index).await.map_err(past_problem)?;
+    let adapters = request.hub().adapters();
+    let decide_again = move |_: &_| assignment(&before, (&read.batch, index), (audience, asked), adapters);
+    let found = request.run(request.tenant, decide_again).await?.map_err(|unexplained| {
+        let code = if unexplained == Unexplained::OtherRules { Code::HistoryBeforeUpgrade } else { Code::Internal };
+        Problem::new(code, format!("event {index}: {unexplained}"))
+    })?;
+    Ok(view.json(job.get().index(), &bodies::assignment(id, index, found)))
 }
 
 /// Explains why an agent is or is not receiving work.

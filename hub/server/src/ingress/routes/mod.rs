@@ -34,6 +34,7 @@ mod pruning;
 mod receipts;
 mod result;
 mod retention;
+mod scheduling;
 mod shards;
 mod statements;
 mod task_log;
@@ -106,6 +107,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(shards::show))
         .routes(routes!(explain::job))
         .routes(routes!(explain::shard))
+        .routes(routes!(explain::attempt))
         .routes(routes!(explain::agent))
         .routes(routes!(agents::tasks))
         .routes(routes!(usage::show))
@@ -164,6 +166,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(cluster::transfer))
         .routes(routes!(cluster::start_upgrade))
         .routes(routes!(retention::show, retention::change))
+        .routes(routes!(scheduling::show, scheduling::set))
         .routes(routes!(backup::stream))
         .routes(routes!(backup::object))
         .routes(routes!(log::digest))

@@ -109,6 +109,7 @@ fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
         RequeueReason::Crashed => AttemptOutcome::Crashed,
         RequeueReason::Revoked => AttemptOutcome::Revoked,
         RequeueReason::Preempted => AttemptOutcome::Preempted,
+        RequeueReason::PreemptedForShare => AttemptOutcome::PreemptedForShare,
         RequeueReason::Checkpointed => AttemptOutcome::Checkpointed,
         RequeueReason::Disallowed => AttemptOutcome::Disallowed,
         RequeueReason::OverQuota => AttemptOutcome::OverQuota,

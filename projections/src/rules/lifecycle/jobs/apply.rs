@@ -127,7 +127,7 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let job = &world.jobs[e.job];
     world.scheduler.add_job(e.job, job, world.tenants.user_of(job.by.key).unwrap_or_default());
     let (_, stage) = job.current_stage();
-    world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
+    world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index, world.elapsed());
     world.batch.record_cause(stage.planned);
     execution::job_admitted(world, e.job);
 }

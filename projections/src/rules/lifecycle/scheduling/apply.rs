@@ -6,7 +6,7 @@
 //! *withdrawn* if the project or the agent's owner no longer consents to its task.
 
 use super::moves;
-use crate::jobs::Progress;
+use crate::jobs::{Job, Progress};
 use crate::rules::base::blobs;
 use crate::rules::base::history::prefer_agent;
 use crate::rules::base::jobs::advance;
@@ -17,12 +17,21 @@ use crate::scheduler::{FailureReport, LeaseEnd, LeaseFailure};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    Diagnostic, EventIndex, LeaseExpired, LeaseRevoked, RequeueReason, RevokeReason, ShardAssigned,
-    ShardReportedFailed, ShardRequeued,
+    AgentId, Diagnostic, EventIndex, LeaseExpired, LeaseRevoked, RequeueReason, RevokeReason, ShardAssigned,
+    ShardIndex, ShardReportedFailed, ShardRequeued,
 };
 
 /// How much of an attempt's log a failure keeps.
 const QUOTED_BYTES_MAX: usize = 1024;
+
+impl World {
+    /// Returns how much the assignment of one shard counts towards its job's fair share, in micro-credits.
+    pub(crate) fn fair_share_charge(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u128 {
+        // A shard that keeps several CPUs from being used counts several times.
+        let weight = self.scheduler.fleet()[agent].cpus_blocked_by(&job.demand(shard));
+        u128::from(weight) * u128::from(self.ledger.typical_charge(job).max(1))
+    }
+}
 
 /// Grants the leases of assigned shards.
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
@@ -34,10 +43,7 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     // The cause is whichever came later: the shard becoming available, or the agent becoming free.
     let freed_by = world.scheduler.fleet()[e.agent].freed_by;
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
-    // A shard that keeps several CPUs from being used counts several times towards the fair share.
-    let weight = world.scheduler.fleet()[e.agent].cpus_blocked_by(&job.demand(e.shards.0[0].first));
-    let fair_share_charge =
-        u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
+    let fair_share_charge = u128::from(count) * world.fair_share_charge(job, e.shards.0[0].first, e.agent);
     world.scheduler.charge(e.job, fair_share_charge, world.tenants[job.project()].weight);
     let note_cause = |available: EventIndex| world.batch.record_cause(available.max(freed_by));
     // `is_first` says whether these are the first attempts at their shards.

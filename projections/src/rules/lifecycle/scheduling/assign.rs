@@ -9,12 +9,15 @@
 //! confirmed.
 
 use super::objections;
+use super::ruled_out::{Tests, ruled_out};
 use crate::demand::Demand;
 use crate::rules::base::decider::Decider;
 use crate::rules::base::history::failed_by;
+use crate::rules::base::inquiry::{Placement, Preference};
 use crate::rules::base::leases::{Assignment, grant, usable_count};
 use crate::rules::execution;
 use crate::world::World;
+use alloc::collections::BTreeMap;
 use core::cell::Cell;
 use forge_event::{AgentId, JobId, Role, ShardIndex};
 
@@ -63,7 +66,7 @@ pub(super) fn place(
     let is_usable = |agent| usable_count(agent) > 0 && is_eligible(agent) && suits_job(agent);
     let stays_for = |agent, time| world.scheduler.fleet()[agent].stays_for(time, world.elapsed());
     let best_that_stays_for = |time| {
-        world.scheduler.best_agent((id, job, shard), demand, |agent| {
+        let is_acceptable = |agent| {
             if !is_usable(agent) {
                 return false;
             }
@@ -73,10 +76,11 @@ pub(super) fn place(
             }
             passed_over_count.update(|count| count + 1);
             false
-        })
+        };
+        world.scheduler.best_agent((id, job, shard), demand, is_acceptable, |_, _| ())
     };
 
-    let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
+    let best = world.scheduler.best_agent((id, job, shard), demand, is_usable, |_, _| ())?;
     // Only tasks have a time limit. The first arm applies if the best agent would leave before that limit.
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => {
@@ -94,6 +98,17 @@ pub(super) fn place(
         }
         None => best,
     };
+    d.note_placement(|| {
+        let preference = if job.has_tasks() { Preference::StaysLonger } else { Preference::Anchor };
+        let preference = if agent == best { None } else { Some(preference) };
+        let mut candidates = BTreeMap::new();
+        world
+            .scheduler
+            .best_agent((id, job, shard), demand, is_usable, |id, outcome| _ = candidates.insert(id, outcome));
+        let tests = Tests { is_withheld: &|agent| usable_count(agent) == 0, is_eligible: &is_eligible };
+        let others = ruled_out(world, (id, shard), demand, tests, (agent, &candidates));
+        Placement { job: id, agent, preference, candidates, others }
+    });
     Some((agent, world.scheduler.fleet()[agent].room_for(demand).min(usable_count(agent)).into()))
 }
 
@@ -118,7 +133,12 @@ pub(super) fn place_with_preferred_agent(
         && fleet[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
         && suits_job(d, (id, task), demand)(agent)
         && is_eligible(agent);
-    is_usable.then_some((agent, room.into()))
+    if !is_usable {
+        return None;
+    }
+    let (candidates, others) = Default::default();
+    d.note_placement(|| Placement { job: id, agent, preference: Some(Preference::Prepared), candidates, others });
+    Some((agent, room.into()))
 }
 
 /// Returns how many more leases a job's credits and its limit of concurrency allow.

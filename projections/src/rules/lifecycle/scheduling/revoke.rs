@@ -102,11 +102,16 @@ fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Opt
                 Some(reason) => d.emit(LeaseRevoked { job, agent, shards, attempt, reason }),
                 None => d.emit(LeaseExpired { job, agent, shards, attempt }),
             }
-            // A finished job of tasks keeps its reserved credits for as long as it has leases that may still be billed.
-            execution::release_escrow_after_leases(d, job);
-            requeue_ended_leases(d);
+            after_ending(d, job);
         }
     }
+}
+
+/// Makes the decisions that have to follow when the hub has ended some of a job's leases.
+pub(super) fn after_ending(d: &mut Decider<'_>, job: JobId) {
+    // A finished job of tasks keeps its reserved credits for as long as it has leases that may still be billed.
+    execution::release_escrow_after_leases(d, job);
+    requeue_ended_leases(d);
 }
 
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.

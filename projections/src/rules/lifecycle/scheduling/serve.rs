@@ -22,9 +22,11 @@
 use super::affinity::FreedCpus;
 use super::assign::{assign, even_share, place, place_with_preferred_agent, startable_count, suits_job};
 use super::objections;
+use super::shares::Shares;
 use crate::jobs::Job;
 use crate::rules::base::candidates::Objection;
 use crate::rules::base::decider::Decider;
+use crate::rules::base::inquiry::Turn;
 use crate::rules::base::jobs::startable_shards;
 use crate::rules::base::leases::{Assignment, agents_to_withhold};
 use crate::scheduler::{
@@ -136,8 +138,9 @@ impl QueueCursor {
 }
 
 /// Which shards a pass over the queue may assign.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
+enum Scope<'a> {
+    /// Only as many shards as it takes to bring each person up to their share.
+    BelowShare(&'a mut Shares),
     /// The pass stops at the first shard that has had no attempt yet.
     RetriesOnly,
     Everything,
@@ -158,6 +161,7 @@ enum Offer {
 /// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
 /// new work, but may not take the agents that the work at the head of the line is waiting for.
 pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
+    let withheld_earlier = d.withheld.clone();
     let is_complete = pass(d, Scope::RetriesOnly);
     let withheld_for_queue = d.withheld.clone();
     let index_before_cut_in = d.world.batch.index;
@@ -166,13 +170,41 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     if !is_complete || d.world.batch.index != index_before_cut_in {
         // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
         // the queue, and withholds them again when it reaches those shards.
-        d.withheld.retain(|id, _| !withheld_for_queue.contains_key(id));
+        d.withheld.retain(|id, _| withheld_earlier.contains_key(id) || !withheld_for_queue.contains_key(id));
         pass(d, Scope::Everything);
     }
 }
 
+/// Serves the people who are below their share, in the order of the queue, and counts what they get in `shares`.
+pub(super) fn serve_below_share(d: &mut Decider<'_>, shares: &mut Shares) {
+    pass(d, Scope::BelowShare(shares));
+}
+
+/// Gives a job one lease on an agent out of turn, if the job is waiting and its next shard fits there.
+pub(super) fn serve_one(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
+    let Some(position) = d.world.scheduler.queue().position_of(job) else { return };
+    let is_over_quota = position.entry == QueueEntry::Untouched && startable_shards(&d.world, position.project) == 0;
+    d.working_on(job);
+    if !is_over_quota
+        && d.may_assign()
+        && let Offer::Leases { agent, shards, batch_size, attempt } =
+            offer(d, &SearchState::unlimited(), (job, position.entry), 1, |id| id == agent)
+    {
+        d.assignable -= shards.count();
+        d.note_turn(Turn::RoomWasMade);
+        assign(d, Assignment { job, agent, shards, batch_size, attempt, role: Role::Work });
+    }
+}
+
+/// Returns the size of a job's next shard, and how many leases of it would bring its owner up to their share.
+fn owed(d: &Decider<'_>, shares: &Shares, next: QueuePosition) -> (Resources, u64) {
+    let work = d.world.scheduler.work(next.job).expect("a queued job is unfinished");
+    let demand = work.demand(&d.world.jobs[next.job], work.next_shard().expect("a queued job has a waiting shard"));
+    (demand.resources(), shares.owed_count((next.project, next.owner), demand.resources()))
+}
+
 /// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
-fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
+fn pass(d: &mut Decider<'_>, mut scope: Scope<'_>) -> bool {
     if !d.world.scheduler.fleet().any_ready() {
         return true;
     }
@@ -184,20 +216,35 @@ fn pass(d: &mut Decider<'_>, scope: Scope) -> bool {
         // If the code below panics, this job gets the blame.
         d.working_on(next.job);
         let search = cursor.search_of(class);
-        let offer = offer(d, search, next.job, next.entry);
+        let (size, count_max) = match &scope {
+            Scope::BelowShare(shares) => owed(d, shares, next),
+            Scope::RetriesOnly | Scope::Everything => (Resources::NONE, u64::MAX),
+        };
+        let offer = offer(d, search, (next.job, next.entry), count_max, |_| true);
         // Starting a Python worker is slow. So a job whose workers have just become idle on the chosen agent may take
         // it out of turn, within the limit that `affinity` sets. `next` then stays first in line. Such a job gets
         // untouched shards, which a pass that serves only retries must not assign.
         let affinity_offer = match offer {
-            Offer::Leases { agent, .. } if scope == Scope::Everything => {
+            Offer::Leases { agent, .. } if matches!(scope, Scope::Everything) => {
                 offer_freed_cpus(d, &mut freed, agent, next.job)
             }
             _ => None,
         };
         let (job, offer) = affinity_offer.unwrap_or((next.job, offer));
         match offer {
-            Offer::Leases { .. } if next.entry == QueueEntry::Untouched && scope == Scope::RetriesOnly => return false,
+            Offer::Leases { .. } if next.entry == QueueEntry::Untouched && matches!(scope, Scope::RetriesOnly) => {
+                return false;
+            }
             Offer::Leases { agent, shards, batch_size, attempt } => {
+                let turn = if let Scope::BelowShare(shares) = &mut scope {
+                    shares.grant((next.project, next.owner), shares.amount(size) * u128::from(shards.count()));
+                    Turn::BelowShare
+                } else if job == next.job {
+                    Turn::Queue
+                } else {
+                    Turn::WarmWorkers
+                };
+                d.note_turn(turn);
                 let assignment = Assignment { job, agent, shards, batch_size, attempt, role: Role::Work };
                 assign_from_queue(d, &mut cursor, assignment);
             }
@@ -243,12 +290,19 @@ fn assign_from_queue(d: &mut Decider<'_>, cursor: &mut QueueCursor, assignment: 
     }
 }
 
-/// Works out what one entry of the queue gets, within the limits of its job and of the batch.
-fn offer(d: &Decider<'_>, search: &SearchState, job: JobId, entry: QueueEntry) -> Offer {
-    match (assignable_count(d, job), entry) {
+/// Works out what one entry of the queue gets: up to `count_max` leases on an agent that `is_wanted`, within the limits
+/// of its job and of the batch.
+fn offer(
+    d: &Decider<'_>,
+    search: &SearchState,
+    (job, entry): (JobId, QueueEntry),
+    count_max: u64,
+    is_wanted: impl Fn(AgentId) -> bool,
+) -> Offer {
+    match (count_max.min(assignable_count(d, job)), entry) {
         (0, _) => Offer::Nothing,
-        (count_max, QueueEntry::Untouched) => offer_untouched(d, search, job, count_max, |_| true),
-        (count_max, QueueEntry::Retries { .. }) => offer_retries(d, search, job, entry, count_max),
+        (count_max, QueueEntry::Untouched) => offer_untouched(d, search, job, count_max, is_wanted),
+        (count_max, QueueEntry::Retries { .. }) => offer_retries(d, search, (job, entry), count_max, is_wanted),
     }
 }
 
@@ -280,10 +334,7 @@ fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, firs
         // This job is not the one that the pass has reached, so it gets a fresh search. The offer is limited to
         // `agent`, where the job's workers are.
         let search = SearchState::unlimited();
-        let count_max = count.min(assignable_count(d, job));
-        if count_max > 0
-            && let offer @ Offer::Leases { .. } = offer_untouched(d, &search, job, count_max, |id| id == agent)
-        {
+        if let offer @ Offer::Leases { .. } = offer(d, &search, (job, QueueEntry::Untouched), count, |id| id == agent) {
             return Some((job, offer));
         }
     }
@@ -345,7 +396,13 @@ fn offer_untouched(
 }
 
 /// Finds an agent for the next retry in a queue entry, and for up to `count_max - 1` others that are just like it.
-fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueEntry, count_max: u64) -> Offer {
+fn offer_retries(
+    d: &Decider<'_>,
+    search: &SearchState,
+    (id, entry): (JobId, QueueEntry),
+    count_max: u64,
+    is_wanted: impl Fn(AgentId) -> bool,
+) -> Offer {
     let world = &*d.world;
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
@@ -376,7 +433,7 @@ fn offer_retries(d: &Decider<'_>, search: &SearchState, id: JobId, entry: QueueE
             // This objection lapses without an event, so the leader has to be woken to try the agent again.
             d.wake_at(at);
         }
-        objection.is_none()
+        objection.is_none() && is_wanted(agent)
     };
     let preferred = place_with_preferred_agent(d, (id, first), demand, may_retry);
     if let Some((agent, fitting_count)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {

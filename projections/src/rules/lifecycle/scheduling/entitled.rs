@@ -1,0 +1,64 @@
+//! Work that goes ahead of the queue while preemption is on. See [`preemption`](super::preemption) for the reasons.
+
+use super::serve::{serve_below_share, serve_one};
+use super::shares::{Amount, Backlog, Person, Shares, backlogs, is_contested};
+use crate::demand::Sharing;
+use crate::rules::base::decider::Decider;
+use crate::scheduler::Withheld;
+use crate::world::World;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::{AgentId, Resources};
+
+/// Gives the resources of preempted tasks to the jobs for which they were freed, and then serves the people who are
+/// below their share.
+pub fn serve(d: &mut Decider<'_>) {
+    for (agent, job) in Vec::from(d.world.scheduler.vacated()) {
+        serve_one(d, job, agent);
+    }
+    // Whatever has come free on an agent so far stays free until its last victim has ended.
+    let clearing = d.world.scheduler.preemptions().orders().map(|(_, order)| (order.agent, Withheld::Entirely));
+    d.withheld.extend(clearing);
+
+    let world = &*d.world;
+    if world.scheduler.preemptions().after.is_none() || !world.scheduler.fleet().any_ready() || !is_contested(world) {
+        return;
+    }
+    let backlogs = backlogs(world);
+    if backlogs.is_empty() {
+        return;
+    }
+    let mut shares = Shares::of(world, &backlogs);
+    let short_work = short_work(&backlogs, &shares);
+    serve_below_share(d, &mut shares);
+    for agent in agents_for_short_work(&d.world, short_work, &shares) {
+        d.withheld.insert(agent, Withheld::Entirely);
+    }
+}
+
+/// Returns the share of each person who has short shards waiting.
+fn short_work(backlogs: &[Backlog<'_>], shares: &Shares) -> BTreeMap<Person, Amount> {
+    let short = backlogs.iter().filter(|backlog| backlog.demand.sharing == Sharing::Prefetched);
+    short.map(|backlog| (backlog.person, shares.share_of(backlog.person))).collect()
+}
+
+/// Returns the agents on which people's short shards use CPUs within their shares.
+///
+/// Short shards reserve nothing, so a long task could take their CPUs at any time, and would then be preempted.
+fn agents_for_short_work(world: &World, mut unmet: BTreeMap<Person, Amount>, shares: &Shares) -> Vec<AgentId> {
+    let scheduler = &world.scheduler;
+    let mut agents = Vec::new();
+    if unmet.is_empty() {
+        return agents;
+    }
+    for agent in world.agents.connected() {
+        for (grant, each, count) in scheduler.in_use(agent).filter(|(grant, ..)| grant.reserved == Resources::NONE) {
+            let amount = scheduler.queue().person_of(grant.job).and_then(|person| unmet.get_mut(&person));
+            if let Some(amount) = amount.filter(|amount| **amount > 0) {
+                *amount = amount.saturating_sub(shares.amount(each) * Amount::from(count));
+                agents.push(agent);
+            }
+        }
+    }
+    agents
+}

@@ -1,0 +1,452 @@
+//! Stopping tasks, so that someone who is below their fair share does not have to wait for them.
+//!
+//! Ada's tasks hold all 8 CPUs of a machine, and may run for a month. Bob submits 100 tasks. The queue would give him
+//! the next free CPU, but none comes free. If an operator has set a time, say 10 minutes, then after that time the hub
+//! tells the agent to stop Ada's four youngest tasks. Each keeps its lease while it saves a checkpoint. When it has
+//! ended, it returns to the queue, and one of Bob's tasks gets its CPU.
+//!
+//! The person who waits is the *claimant*, and a task that is stopped is a *victim*. [`Shares`] says who holds how
+//! much, and what their share is.
+//!
+//! # Invariants
+//!
+//! * The claimant is below their share, and the victims' owners stay at or above theirs. A share is never zero, so
+//!   nobody loses their last task.
+//! * Victims are stopped only as a set that makes room for a waiting task on one agent. That agent takes no other work
+//!   with a reservation until they have ended, and then the waiting job is served first.
+//! * Preemption is rarely needed twice. The queue goes by past usage, and could give the CPU of Bob's finished task back
+//!   to Ada. So while preemption is on, people below their share are served before everyone else.
+//! * Steady demand causes no cycle. With tasks of different sizes, no division is exactly fair, and someone is always a
+//!   little below their share. So a victim must have started before the waiting job became *overdue*. Whatever started
+//!   later got resources that this job could not use, or was not owed. Each job has only so many possible victims.
+//!
+//! A victim may be larger than the task that it makes room for. Each batch works out again which further tasks will fit
+//! into what is left over, and looks for more victims only for the rest.
+
+use super::shares::{Amount, Backlog, Person, Shares, backlogs, is_contested};
+use super::{objections, revoke};
+use crate::demand::Demand;
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::base::candidates::candidates_for;
+use crate::rules::base::decider::Decider;
+use crate::rules::lifecycle::scheduling::assign::startable_count;
+use crate::scheduler::{Grant, PreemptionOrder};
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use forge_event::{
+    AgentId, DurationMs, Elapsed, Features, GpuLoad, GpuSet, JobId, LeaseExpired, LeaseId, Phase, PreemptionOrdered,
+    Resources, Role, Runs, SchedulingChanged, ShardIndex,
+};
+
+/// One batch makes room on at most this many agents, because each takes a search of all that could run the task.
+const SEARCHES_MAX: usize = 16;
+/// The time that a victim gets beyond its grace period, to begin its final upload.
+const STOPPING_TIME_MAX: DurationMs = DurationMs(600_000);
+
+/// A lease that takes up part of an agent.
+#[derive(Clone, Copy)]
+struct Occupant {
+    lease: LeaseId,
+    size: Resources,
+    gpus: GpuSet,
+}
+
+/// Who wants tasks to be stopped.
+#[derive(Clone, Copy)]
+struct Claimant {
+    person: Person,
+    /// Tasks that have started after this time are safe.
+    overdue_at: Elapsed,
+}
+
+/// A task that may be stopped.
+#[derive(Clone, Copy)]
+struct Victim {
+    occupant: Occupant,
+    owner: Person,
+    /// The work that is lost unless the task saves a checkpoint: its amount times its age in milliseconds.
+    loss: Amount,
+}
+
+/// What will be in use on one agent once its victims have ended.
+#[derive(Clone)]
+struct Room {
+    capacity: Resources,
+    used: Resources,
+    gpu_load: GpuLoad,
+}
+
+impl Room {
+    fn of(world: &World, agent: AgentId) -> Room {
+        let scheduler = &world.scheduler;
+        let mut room =
+            Room { capacity: scheduler.fleet()[agent].capacity, used: Resources::NONE, gpu_load: GpuLoad::default() };
+        for (grant, each, count) in scheduler.in_use(agent) {
+            let stopping_count = grant.leases().filter(|lease| scheduler.preemptions().is_ordered(*lease)).count();
+            let staying_count = count.saturating_sub(stopping_count as u64);
+            room.used = room.used.plus(each.times(staying_count));
+            // A grant with GPUs has a single lease.
+            if staying_count > 0 {
+                room.gpu_load.add(grant.gpus, each);
+            }
+        }
+        room
+    }
+
+    fn fits(&self, size: Resources) -> bool {
+        let gpu_permille = self.gpu_load.largest_fit_permille(self.capacity);
+        Resources { gpu_permille, ..self.capacity.minus(self.used) }.covers(size)
+    }
+
+    /// Adds a waiting task that fits.
+    fn take(&mut self, size: Resources) {
+        self.add(size, self.gpu_load.choose(self.capacity, size));
+    }
+
+    fn add(&mut self, size: Resources, gpus: GpuSet) {
+        self.used = self.used.plus(size);
+        self.gpu_load.add(gpus, size);
+    }
+
+    fn remove(&mut self, Occupant { size, gpus, .. }: Occupant) {
+        self.used = self.used.minus(size);
+        self.gpu_load.remove(gpus, size);
+    }
+}
+
+/// Works out which tasks to stop, without changing the state.
+struct Planner<'w> {
+    world: &'w World,
+    shares: Shares,
+    /// The agents on which tasks are being stopped, including the waiting tasks that will take their place.
+    rooms: BTreeMap<AgentId, Room>,
+    /// For how many shards of each job earlier batches have had tasks stopped.
+    promised_counts: BTreeMap<JobId, u64>,
+    orders: Vec<PreemptionOrdered>,
+    searches_left: usize,
+}
+
+impl<'w> Planner<'w> {
+    fn new(world: &'w World, backlogs: &[Backlog<'_>]) -> Planner<'w> {
+        let mut planner = Planner {
+            world,
+            shares: Shares::of(world, backlogs),
+            rooms: BTreeMap::new(),
+            promised_counts: BTreeMap::new(),
+            orders: Vec::new(),
+            searches_left: SEARCHES_MAX,
+        };
+        let orders = world.scheduler.preemptions().orders();
+        let promises = BTreeSet::from_iter(orders.map(|(_, order)| (order.agent, order.for_job, order.for_shard)));
+        for (agent, job, shard) in promises {
+            let room = planner.rooms.entry(agent).or_insert_with(|| Room::of(world, agent));
+            // The job may have ended or been paused since.
+            let Some(backlog) = backlogs.iter().find(|backlog| backlog.job == job) else { continue };
+            let demand = world.scheduler.work(job).expect("the job has a backlog").demand(&world.jobs[job], shard);
+            let needed = world.scheduler.fleet()[agent].needed_for(&demand);
+            if room.fits(needed) {
+                room.take(needed);
+                planner.shares.grant(backlog.person, planner.shares.amount(demand.resources()));
+                *planner.promised_counts.entry(job).or_default() += 1;
+            }
+        }
+        planner
+    }
+
+    /// Makes room for as many of a job's waiting tasks as its owner is owed. Returns `false` if that is impossible for
+    /// one of them.
+    fn make_room(&mut self, backlog: &Backlog<'_>, overdue_at: Elapsed) -> bool {
+        let Backlog { job, person, ref demand, .. } = *backlog;
+        let size = demand.resources();
+        let promised_count = self.promised_counts.get(&job).copied().unwrap_or(0);
+        let mut shards = startable_shards(self.world, backlog, promised_count + self.shares.owed_count(person, size));
+        shards.drain(..shards.len().min(promised_count as usize));
+        if shards.is_empty() {
+            return true;
+        }
+        let claimant = Claimant { person, overdue_at };
+        let agents = usable_agents(self.world, job, demand);
+        loop {
+            // Use the room that is being made already.
+            for (agent, needed) in &agents {
+                while !shards.is_empty()
+                    && let Some(room) = self.rooms.get_mut(agent).filter(|room| room.fits(*needed))
+                {
+                    room.take(*needed);
+                    self.shares.grant(person, self.shares.amount(size));
+                    shards.pop_front();
+                }
+            }
+            let Some(&shard) = shards.front().filter(|_| self.searches_left > 0) else { return true };
+
+            let options =
+                agents.iter().filter_map(|&(agent, needed)| Some((agent, self.victims(agent, needed, claimant)?)));
+            // Prefer the people who are furthest above their share, and then the least loss.
+            let badness = |victims: &[Victim]| {
+                let least_excess = victims.iter().map(|victim| self.shares.excess(victim.owner)).min();
+                (Reverse(least_excess), victims.iter().fold(0, |sum: Amount, victim| sum.saturating_add(victim.loss)))
+            };
+            let Some((agent, victims)) = options.min_by_key(|(_, victims)| badness(victims)) else { return false };
+            self.searches_left -= 1;
+            for victim in victims {
+                self.stop(agent, victim, (job, shard));
+            }
+        }
+    }
+
+    fn stop(
+        &mut self,
+        agent: AgentId,
+        Victim { occupant, owner, .. }: Victim,
+        (for_job, for_shard): (JobId, ShardIndex),
+    ) {
+        self.rooms.entry(agent).or_insert_with(|| Room::of(self.world, agent)).remove(occupant);
+        self.shares.subtract_held(owner, self.shares.amount(occupant.size));
+        let LeaseId { job, shard, attempt } = occupant.lease;
+        self.orders.push(PreemptionOrdered { job, agent, shard, attempt, for_job, for_shard });
+    }
+
+    /// Returns the tasks to stop on one agent so that a claimant's task fits, or `None` if no permitted set suffices.
+    fn victims(&self, agent: AgentId, needed: Resources, claimant: Claimant) -> Option<Vec<Victim>> {
+        let mut candidates = self.stoppable(agent, claimant);
+        if candidates.is_empty() {
+            return None;
+        }
+        let room = self.rooms.get(&agent).cloned().unwrap_or_else(|| Room::of(self.world, agent));
+        // The task fits already, so something other than a lack of room keeps it from this agent.
+        if room.fits(needed) {
+            return None;
+        }
+        candidates
+            .sort_by_key(|victim| (Reverse(self.shares.excess(victim.owner)), victim.loss, victim.occupant.lease));
+        // A task that holds nothing of what is lacking would only use up what may be taken from its owner.
+        let lacks_only_gpus = room.fits(Resources { gpu_permille: 0, ..needed });
+        candidates.retain(|victim| !lacks_only_gpus || victim.occupant.size.gpu_permille > 0);
+
+        // Small tasks can use up what may be taken from their owner without making enough room, where a large one would
+        // have done. So if the preferred order fails, start with the largest.
+        let (mut room, mut victims) = self.take_until_fits(&candidates, &room, needed, claimant).or_else(|| {
+            candidates.sort_by_key(|victim| Reverse(self.shares.amount(victim.occupant.size)));
+            self.take_until_fits(&candidates, &room, needed, claimant)
+        })?;
+        // A large victim can make earlier, small ones unnecessary. Spare those, starting with the most valuable.
+        victims.reverse();
+        victims.retain(|victim| {
+            room.add(victim.occupant.size, victim.occupant.gpus);
+            let is_needed = !room.fits(needed);
+            if is_needed {
+                room.remove(victim.occupant);
+            }
+            is_needed
+        });
+        Some(victims)
+    }
+
+    /// Takes candidates in order, as far as their owners' shares allow, until `needed` fits. Returns the room without
+    /// them, and those that were taken.
+    fn take_until_fits(
+        &self,
+        candidates: &[Victim],
+        room: &Room,
+        needed: Resources,
+        claimant: Claimant,
+    ) -> Option<(Room, Vec<Victim>)> {
+        let mut room = room.clone();
+        let mut shares = self.shares.clone();
+        let mut victims = Vec::new();
+        for &victim in candidates {
+            let amount = shares.amount(victim.occupant.size);
+            if amount <= shares.takeable(victim.owner, claimant.person) {
+                shares.subtract_held(victim.owner, amount);
+                room.remove(victim.occupant);
+                victims.push(victim);
+            }
+            if room.fits(needed) {
+                return Some((room, victims));
+            }
+        }
+        None
+    }
+
+    /// Returns the tasks on an agent that could each be stopped for a claimant.
+    fn stoppable(&self, agent: AgentId, claimant: Claimant) -> Vec<Victim> {
+        let world = self.world;
+        let mut victims = Vec::new();
+        for grant in world.scheduler.leases().of(agent) {
+            let Some(owner) = world.scheduler.queue().person_of(grant.job) else { continue };
+            let amount = self.shares.amount(grant.reserved);
+            if amount == 0
+                || amount > self.shares.takeable(owner, claimant.person)
+                || grant.assigned_at.elapsed > claimant.overdue_at
+            {
+                continue;
+            }
+            let loss = amount.saturating_mul(grant.age(world.elapsed()).0.into());
+            let is_planned = |lease: &LeaseId| self.orders.iter().any(|order| order.lease() == *lease);
+            for lease in grant.leases().filter(|lease| may_stop(world, grant, *lease) && !is_planned(lease)) {
+                victims.push(Victim {
+                    occupant: Occupant { lease, size: grant.reserved, gpus: grant.gpus },
+                    owner,
+                    loss,
+                });
+            }
+        }
+        victims
+    }
+}
+
+/// Returns whether an attempt is of a sort that can be preempted, whoever owns it.
+fn may_stop(world: &World, grant: &Grant, lease: LeaseId) -> bool {
+    let scheduler = &world.scheduler;
+    let job = &world.jobs[lease.job];
+    let work = scheduler.work(lease.job).expect("the job has an owner in the queue");
+    let is_check = work.history(lease.shard).reports.has_votes();
+    // Shards of built-in kinds are short, and a task in place cannot run a second time.
+    job.has_tasks()
+        && job.in_place().is_none()
+        && grant.role == Role::Work
+        && !is_check
+        && work.race(lease.shard).is_none()
+        && !grant.set_aside.contains(lease.shard)
+        && scheduler.attempts().phase(lease) < Phase::Delivering
+        && !scheduler.preemptions().is_ordered(lease)
+}
+
+/// Returns the agents that could take a job's next shard if they had room, and that can stop a single task. Each comes
+/// with what the shard would need there.
+fn usable_agents(world: &World, id: JobId, demand: &Demand) -> Vec<(AgentId, Resources)> {
+    let fleet = world.scheduler.fleet();
+    let shard = world.scheduler.work(id).and_then(|work| work.next_shard()).expect("the job has a backlog");
+    let objection_to = objections::objections(world, (id, shard), demand);
+    let is_usable = |&agent: &AgentId| {
+        let features = &world.agents[agent].capabilities.features;
+        features.as_ref().is_some_and(|features| features.contains(Features::PREEMPT))
+            && fleet[agent].leases_left(demand.consent.is_some()) > 0
+            && fleet[agent].shortage.is_none()
+            && objection_to(agent).is_none()
+    };
+    candidates_for(world, Cow::Borrowed(demand))
+        .filter(is_usable)
+        .map(|agent| (agent, fleet[agent].needed_for(demand)))
+        .collect()
+}
+
+/// Returns up to `count_max` of a job's next shards that could start at once, and that have the same demand.
+fn startable_shards(world: &World, backlog: &Backlog<'_>, count_max: u64) -> VecDeque<ShardIndex> {
+    let job = &world.jobs[backlog.job];
+    let work = world.scheduler.work(backlog.job).expect("the job has a backlog");
+    // A pool's machine is about to arrive, which is better than losing work.
+    if count_max == 0 || world.pools_for(&backlog.demand).any(|pool| pool.is_live() && pool.pending_count > 0) {
+        return VecDeque::new();
+    }
+    let count_max =
+        count_max.min(backlog.count).min(startable_count(world, backlog.job)).min(world.scheduler.starts_left(job));
+    let untouched = work.untouched().runs().flat_map(|run| run.first..=run.last);
+    let is_ready = |shard| work.wait(shard).is_none_or(|wait| wait.ready_at <= world.elapsed());
+    let shards = work.requeued().chain(untouched).take(count_max.min(world.scheduler.start_window()) as usize);
+    shards.take_while(|shard| is_ready(*shard) && work.demand(job, *shard) == backlog.demand).collect()
+}
+
+/// Returns when a job has waited for `after`, but not before preemption was turned on.
+///
+/// The wait is that of the job's untouched shards or, if it has none, of its oldest retry.
+fn overdue_at(world: &World, job: JobId, after: DurationMs) -> Elapsed {
+    let work = world.scheduler.work(job).expect("the job has a backlog");
+    let waiting_since = match work.next_shard().and_then(|shard| work.wait(shard)) {
+        Some(retry) if work.untouched().shard_count() == 0 => retry.ready_at.max(work.queued_since),
+        _ => work.queued_since,
+    };
+    waiting_since.after(after).max(world.scheduler.preemptions().set_at)
+}
+
+/// Orders tasks to stop for the people who have waited too long below their share. Call it after everything that fits
+/// has been assigned.
+pub fn preempt(d: &mut Decider<'_>) {
+    let world = &*d.world;
+    let Some(after) = world.scheduler.preemptions().after.filter(|_| is_contested(world)) else { return };
+    let backlogs = backlogs(world);
+    let mut overdue = Vec::new();
+    for backlog in &backlogs {
+        let due = overdue_at(world, backlog.job, after);
+        if due <= world.elapsed() {
+            overdue.push((backlog, due));
+        } else {
+            d.wake_at(world.clocks().date_of(due));
+        }
+    }
+    if overdue.is_empty() || !world.cluster.accepts_work() {
+        return;
+    }
+    overdue.sort_by_cached_key(|(backlog, _)| world.scheduler.queue().position_of(backlog.job));
+
+    let mut planner = Planner::new(world, &backlogs);
+    // A search that has failed would fail again for the same person's jobs with that demand, unless they have become
+    // overdue later and so have more possible victims.
+    let mut failed_searches = BTreeMap::new();
+    for (backlog, due) in overdue {
+        let key = (backlog.person, &backlog.demand);
+        if failed_searches.get(&key).is_none_or(|tried| due > *tried) && !planner.make_room(backlog, due) {
+            failed_searches.insert(key, due);
+        }
+    }
+    let Planner { orders, searches_left, .. } = planner;
+    d.defer_if(searches_left == 0);
+    // The victims for one task are of no use without each other, so the orders are made all together or not at all.
+    if !orders.is_empty() && !d.is_full() {
+        orders.into_iter().for_each(|order| d.emit(order));
+    }
+}
+
+/// Returns whether preemption would make room for a job's next shard, if it were on and the job had waited long enough.
+pub fn could_make_room(world: &World, job: JobId) -> bool {
+    let backlogs = backlogs(world);
+    let Some(backlog) = backlogs.iter().find(|backlog| backlog.job == job) else { return false };
+    let mut planner = Planner { searches_left: 1, ..Planner::new(world, &backlogs) };
+    let due = world.scheduler.preemptions().after.map(|after| overdue_at(world, job, after));
+    planner.make_room(backlog, due.unwrap_or(world.elapsed()));
+    !planner.orders.is_empty()
+}
+
+/// Ends the leases of victims whose agents have not stopped them in time. That counts against the agent.
+pub fn expire_ignored(d: &mut Decider<'_>) {
+    for (lease @ LeaseId { job, shard, attempt }, PreemptionOrder { agent, due, .. }) in
+        Vec::from_iter(d.world.scheduler.preemptions().orders())
+    {
+        // An upload that is under way has a timeout of its own, and so has an agent that is away.
+        let is_delivering = d.world.scheduler.attempts().phase(lease) == Phase::Delivering;
+        if is_delivering
+            || d.world.agents[agent].session.is_none()
+            || !d.world.scheduler.preemptions().is_ordered(lease)
+        {
+            continue;
+        }
+        if due > d.world.elapsed() {
+            d.wake_at(d.world.clocks().date_of(due));
+        } else if !d.is_full() {
+            d.emit(LeaseExpired { job, agent, shards: Runs::one(shard), attempt });
+            revoke::after_ending(d, job);
+        }
+    }
+}
+
+/// Records that an agent is being told to stop a task.
+pub fn ordered(world: &mut World, e: &PreemptionOrdered) {
+    let job = &world.jobs[e.job];
+    world.batch.record_cause(job.updated);
+    let grace_period = job.tasks().expect("only tasks are preempted").policy.metering.grace_period;
+    let due = world.elapsed().after(grace_period).after(STOPPING_TIME_MAX);
+    world.scheduler.order_preemption(
+        e.lease(),
+        PreemptionOrder { agent: e.agent, for_job: e.for_job, for_shard: e.for_shard, due },
+    );
+}
+
+/// Checks the setting for preemption.
+pub fn admit_setting(e: &SchedulingChanged) -> Admitted {
+    ensure(e.preempt_after.is_none_or(|after| after <= SchedulingChanged::PREEMPT_AFTER_MAX), || {
+        Rejection::out_of_range("/preempt_after", "must be at most 30d")
+    })
+}

@@ -1,0 +1,241 @@
+//! How much of the cluster each project and each person holds now, and what their fair share is.
+//!
+//! The queue is fair over time: it serves whoever has used the least. That is no help while one person's tasks hold
+//! every CPU for weeks. Preemption needs a measure of the present instead, which this module computes.
+//!
+//! An *amount* measures resources of different kinds in one number, as in dominant resource fairness (Ghodsi et al.,
+//! 2011): it is the largest fraction of the fleet's CPUs, memory, disk space or GPUs that a shard takes. A party
+//! *holds* the amounts of its running shards, and *wants* those of its running and waiting ones.
+//!
+//! What is in use, or is free for waiting work, is divided among the projects by their weights. Nobody's share exceeds
+//! what they want, and the rest is divided among the others (max-min fairness). A project's share is divided among its
+//! people in the same way, with equal weights.
+//!
+//! # Example
+//!
+//! A fleet has 12 CPUs, and Ada holds all of them. Bob, in the same project, wants 100. Cem, in another project of the
+//! same weight, wants 2. Cem's project has a share of 2, and the other project gets the remaining 10, so Ada and Bob
+//! have 5 each.
+//!
+//! # Cost
+//!
+//! Shares are not stored. Computing them visits every agent, grant and unfinished job, so it happens only while
+//! preemption is on, and while several people have jobs.
+
+use crate::demand::{Demand, Sharing};
+use crate::rules::base::candidates::candidates_for;
+use crate::rules::base::jobs::startable_shards;
+use crate::world::World;
+use alloc::borrow::Cow;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use forge_event::{AgentId, JobId, ProjectId, Resources, UserId};
+
+/// A quantity of resources of any kind. [`WHOLE`] is all that the fleet has of one kind.
+pub type Amount = u128;
+/// Someone who has jobs in a project.
+pub type Person = (ProjectId, UserId);
+
+const WHOLE: Amount = 1 << 80;
+
+/// What a project or a person has, and should have.
+#[derive(Clone, Copy, Default, Debug)]
+struct Account {
+    held: Amount,
+    /// What has been given or promised since the holdings were counted. It cannot be taken away again.
+    granted: Amount,
+    /// What the running and the waiting shards take together.
+    wanted: Amount,
+    share: Amount,
+}
+
+/// The holdings and the fair shares of everyone with unfinished jobs.
+#[derive(Clone, Debug)]
+pub struct Shares {
+    /// The resources of all connected agents.
+    capacity: Resources,
+    projects: BTreeMap<ProjectId, Account>,
+    people: BTreeMap<Person, Account>,
+}
+
+/// The shards of one job that could start if there were room.
+pub struct Backlog<'w> {
+    pub job: JobId,
+    pub person: Person,
+    /// What the next shard needs. The others are assumed to need the same.
+    pub demand: Cow<'w, Demand>,
+    pub count: u64,
+}
+
+/// Returns the backlog of each job that has one, and that a connected agent could run.
+pub fn backlogs(world: &World) -> Vec<Backlog<'_>> {
+    let mut is_runnable: BTreeMap<Cow<'_, Demand>, bool> = BTreeMap::new();
+    let mut backlogs = Vec::new();
+    for (id, work) in world.scheduler.all_work().filter(|(_, work)| !work.is_paused) {
+        let Some(shard) = work.next_shard() else { continue };
+        let job = &world.jobs[id];
+        let demand = work.demand(job, shard);
+        // Retries count towards the project's quota already.
+        let untouched_count = work.untouched().shard_count().min(startable_shards(world, job.project()));
+        let count = (work.requeued_count() + untouched_count).min(job.concurrency_left().unwrap_or(u64::MAX));
+        let has_agent = || candidates_for(world, demand.clone()).next().is_some();
+        if count > 0 && *is_runnable.entry(demand.clone()).or_insert_with(has_agent) {
+            let person = world.scheduler.queue().person_of(id).expect("the job is admitted");
+            backlogs.push(Backlog { job: id, person, demand, count });
+        }
+    }
+    backlogs
+}
+
+/// Returns whether holdings can be unfair in a way that the queue does not soon correct: several people have jobs, and
+/// some of those have long tasks.
+pub fn is_contested(world: &World) -> bool {
+    let scheduler = &world.scheduler;
+    let mut people = scheduler.all_work().map(|(id, _)| scheduler.queue().person_of(id));
+    let first = people.next();
+    let has_long_tasks = |id: JobId| {
+        let job = &world.jobs[id];
+        job.has_tasks() && job.stages.iter().any(|stage| stage.demand.sharing != Sharing::Prefetched)
+    };
+    people.any(|person| Some(person) != first) && scheduler.all_work().any(|(id, _)| has_long_tasks(id))
+}
+
+impl Shares {
+    /// Computes the shares. A task that is being preempted no longer counts as held by its owner.
+    pub fn of(world: &World, backlogs: &[Backlog<'_>]) -> Shares {
+        let scheduler = &world.scheduler;
+        let fleet = scheduler.fleet();
+        let capacity = world.agents.connected().fold(Resources::NONE, |sum, id| sum.plus(fleet[id].capacity));
+        let mut shares = Shares { capacity, projects: BTreeMap::new(), people: BTreeMap::new() };
+        let mut total = shares.usable_free_amount(world, backlogs);
+        for agent in world.agents.connected() {
+            for (grant, each, count) in scheduler.in_use(agent) {
+                let amount = shares.amount(each) * Amount::from(count);
+                total += amount;
+                // The leases of a finished job are about to be revoked, and belong to nobody.
+                if let Some(person) = scheduler.queue().person_of(grant.job) {
+                    shares.change(person, |account| account.held += amount);
+                    shares.add_wanted(person, amount);
+                }
+            }
+        }
+        for (lease, order) in scheduler.preemptions().orders() {
+            let grant = scheduler.leases().find(order.agent, lease).expect("an order ends with its lease");
+            if let Some(person) = scheduler.queue().person_of(lease.job)
+                && world.agents[order.agent].session.is_some()
+            {
+                shares.subtract_held(person, shares.amount(grant.reserved));
+            }
+        }
+        for backlog in backlogs {
+            let each = shares.amount(backlog.demand.resources());
+            shares.add_wanted(backlog.person, each.saturating_mul(backlog.count.into()));
+        }
+
+        let weight_of = |project: &ProjectId| Amount::from(world.tenants[*project].weight);
+        divide(total, shares.projects.iter_mut().map(|(project, account)| (weight_of(project), account)).collect());
+        for (&project, account) in &shares.projects {
+            let members = shares.people.range_mut((project, UserId(0))..=(project, UserId(u64::MAX)));
+            divide(account.share, members.map(|(_, account)| (1, account)).collect());
+        }
+        shares
+    }
+
+    /// Returns how much of what is free the waiting shards could use now.
+    fn usable_free_amount(&self, world: &World, backlogs: &[Backlog<'_>]) -> Amount {
+        let fleet = world.scheduler.fleet();
+        let mut demands = Vec::from_iter(backlogs.iter().map(|backlog| &*backlog.demand));
+        demands.sort_unstable();
+        demands.dedup();
+        let usable_on = |agent: AgentId| {
+            let amounts = demands.iter().map(|demand| match fleet[agent].idle_count_for(demand) {
+                count @ 1.. if fleet.meets(agent, demand) => self.amount(demand.resources()) * Amount::from(count),
+                _ => 0,
+            });
+            amounts.max().unwrap_or(0)
+        };
+        world.agents.connected().filter(|agent| fleet[*agent].free_leases() > 0).map(usable_on).sum()
+    }
+
+    /// Returns the largest fraction of any of the fleet's resources that one shard of this size takes.
+    pub fn amount(&self, size: Resources) -> Amount {
+        let fraction = |part: u64, all: u64| WHOLE.checked_div(all.into()).unwrap_or(0) * Amount::from(part.min(all));
+        let all = self.capacity;
+        fraction(size.cpus.into(), all.cpus.into())
+            .max(fraction(size.memory_bytes, all.memory_bytes))
+            .max(fraction(size.disk_bytes, all.disk_bytes))
+            .max(fraction(size.gpu_permille.into(), all.gpu_permille.into()))
+    }
+
+    /// Returns how many shards of this size it takes to bring a person up to their share.
+    pub fn owed_count(&self, person: Person, size: Resources) -> u64 {
+        let Account { held, granted, share, .. } = self.of_person(person);
+        share.saturating_sub(held + granted).div_ceil(self.amount(size).max(1)).try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns a person's fair share.
+    pub fn share_of(&self, person: Person) -> Amount {
+        self.of_person(person).share
+    }
+
+    /// Returns how far a person is above their share, or 0.
+    pub fn excess(&self, person: Person) -> Amount {
+        let Account { held, share, .. } = self.of_person(person);
+        held.saturating_sub(share)
+    }
+
+    /// Returns the most that may be taken from `victim` for `claimant`, without pushing anyone below their share.
+    ///
+    /// Between projects, the claimant's project has to be below its share, and the victim's has to stay at its own.
+    pub fn takeable(&self, victim: Person, claimant: Person) -> Amount {
+        let [from, to] =
+            [victim, claimant].map(|(project, _)| self.projects.get(&project).copied().unwrap_or_default());
+        if victim.0 == claimant.0 {
+            self.excess(victim)
+        } else if to.held + to.granted < to.share {
+            self.excess(victim).min(from.held.saturating_sub(from.share))
+        } else {
+            0
+        }
+    }
+
+    /// Counts an amount that a person has just been given or promised. The shares stay as they are.
+    pub fn grant(&mut self, person: Person, amount: Amount) {
+        self.change(person, |account| account.granted += amount);
+    }
+
+    /// Counts an amount that a person is about to lose. The shares stay as they are.
+    pub fn subtract_held(&mut self, person: Person, amount: Amount) {
+        self.change(person, |account| account.held = account.held.saturating_sub(amount));
+    }
+
+    fn add_wanted(&mut self, person: Person, amount: Amount) {
+        self.change(person, |account| account.wanted = account.wanted.saturating_add(amount));
+    }
+
+    /// Makes the same change to the accounts of a person and of their project.
+    fn change(&mut self, person @ (project, _): Person, change: impl Fn(&mut Account)) {
+        change(self.people.entry(person).or_default());
+        change(self.projects.entry(project).or_default());
+    }
+
+    fn of_person(&self, person: Person) -> Account {
+        self.people.get(&person).copied().unwrap_or_default()
+    }
+}
+
+/// Divides `total` among accounts in proportion to their weights, and gives none more than it wants.
+fn divide(total: Amount, mut accounts: Vec<(Amount, &mut Account)>) {
+    // The most modest go first, so that whatever they leave is divided among the rest.
+    accounts.sort_by_key(|(weight, account)| account.wanted / weight);
+    let mut remaining = total;
+    let mut remaining_weight: Amount = accounts.iter().map(|(weight, _)| weight).sum();
+    for (weight, account) in accounts {
+        account.share = account.wanted.min(remaining * weight / remaining_weight);
+        // All who want more get a part of the same remainder, so that no share is rounded up.
+        if account.share == account.wanted {
+            remaining -= account.share;
+            remaining_weight -= weight;
+        }
+    }
+}
