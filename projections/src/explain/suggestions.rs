@@ -11,6 +11,8 @@ use forge_event::Requirements;
 impl Explainer<'_> {
     /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to
     /// that in their `demand`.
+    ///
+    /// If there are matching agents and they are only busy, a change helps only if it finds one with room.
     pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand) -> Vec<Remedy> {
         let mut candidates: Vec<(String, Demand)> = Vec::new();
         // Each candidate is a description of one change, and the demand after that change.
@@ -56,7 +58,9 @@ impl Explainer<'_> {
         let mut remedies = Vec::new();
         for (change, relaxed) in candidates.into_iter().take(SUGGESTIONS_MAX) {
             let added_agent_count = self.matching_count(&relaxed).saturating_sub(matching_count);
-            if added_agent_count > 0 {
+            let would_help =
+                matching_count == 0 || self.scheduler.fleet().first_with_room(&relaxed, |_| true).is_some();
+            if added_agent_count > 0 && would_help {
                 remedies.push(Remedy::Relax(change, added_agent_count));
             }
         }
