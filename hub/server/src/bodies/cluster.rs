@@ -2,12 +2,18 @@
 
 use forge_api::ledger::{Payout, PayoutState};
 use forge_api::retention::{Retention, show_period};
+use forge_api::scheduling::Scheduling;
 use forge_api::text;
 use forge_api::verification::{Setting, Settings};
 use forge_event::{TransferId, VerificationSetting};
 use forge_projections::World;
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
+
+/// Returns the scheduler's settings.
+pub fn scheduling(world: &World) -> Scheduling {
+    Scheduling { preempt_after: world.scheduler.preemptions().after.map(forge_api::retention::show_period) }
+}
 
 /// Describes the cluster's settings for finished jobs.
 pub fn retention(world: &World) -> Retention {

@@ -74,7 +74,8 @@ fn escalate(
             let end = if requests.len() < CULPRITS_MAX { request + 1 } else { request_count };
             requests.extend(request..end);
         } else if steps.is_empty() {
-            steps.extend(Step::ALL);
+            // Suspending any step also suspends the timers, so they have to be the last to be tried without.
+            steps.extend(Step::ALL.into_iter().filter(|step| *step != Step::Timers).chain([Step::Timers]));
         } else {
             return None;
         }

@@ -1,22 +1,17 @@
 //! The scheduler's settings.
 
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::View;
 use axum::body::Body;
-use forge_api::retention::show_period;
 use forge_api::scheduling::{self, Scheduling, SchedulingRequest};
-use forge_projections::World;
-
-fn settings(world: &World) -> Scheduling {
-    Scheduling { preempt_after: world.scheduler.preemptions().after.map(show_period) }
-}
 
 /// Returns the scheduler's settings.
 #[utoipa::path(get, path = "/v1/cluster/scheduling", operation_id = "getScheduling", tag = "cluster",
     responses((status = 200, body = Scheduling)), security(("key" = ["operate-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    request.respond(|world| Ok(settings(world))).await
+    request.respond(|world| Ok(bodies::scheduling(world))).await
 }
 
 /// Replaces the scheduler's settings. They also apply to jobs that are already waiting or running.
@@ -26,6 +21,6 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 pub async fn set(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let replayed = request.commit(&body, scheduling::read(&body)?).await?.replayed;
-    let response = View::present(request.hub()).respond(|world| Ok(settings(world)))?;
+    let response = View::present(request.hub()).respond(|world| Ok(bodies::scheduling(world)))?;
     Ok(response::mark_replayed(response, replayed))
 }
