@@ -40,8 +40,11 @@ def test_python_accepts_new_fields_and_enum_values(client: forge_hub.Client, pro
 
 def test_cli_accepts_new_fields_and_enum_values(client: forge_hub.Client, proxy: Proxy) -> None:
     proxy.rewrite = from_next_release
-    for command in ("agent list", "cluster status", "user list"):
+    for command in ("agent list", "user list"):
         assert '"novel"' in _program.run(client._transport, [*command.split(), "-o", "json"]), command
+    # The status is understood, but a node in an unknown state is not known to be healthy, and so needs attention.
+    with pytest.raises(forge_hub.ForgeError, match="exited with code 11"):
+        _program.run(client._transport, ["cluster", "status", "-o", "json"])
     assert client.run(["true"]).wait().status()["state"] == "succeeded"
 
 
