@@ -1,7 +1,8 @@
 //! For a shard that waits because its agents are busy: who is using them, and when it should start at the latest.
 //!
 //! The estimate plays the queue forward on a copy. It assumes that nothing else is submitted, that the agents stay, and
-//! that every task runs until its time limit. It leaves out backfill and preemption, which only make a start earlier.
+//! that every task runs until its time limit. It leaves out backfill, which only makes a start earlier. It also
+//! leaves out preemption, which makes a start earlier for people below their share, and can make it later for others.
 
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
