@@ -34,7 +34,7 @@ pub const FIRST_DISPUTES_MAX: u64 = 3;
 
 /// An agent stands out if it has over this many times as many contradictions per success as its peers.
 pub const OUTLIER_FACTOR: u64 = 2;
-/// It is excluded only if it stands out by more than this many contradictions, which chance can explain.
+/// An agent is excluded only if it stands out by more than this many contradictions, which chance can explain.
 pub const CHANCE_MARGIN: u64 = 2;
 /// The first exclusion lasts this long, or `LOST_TIME_FACTOR` times as long as the failure took.
 pub const EXCLUSION_MIN: DurationMs = DurationMs(30_000);

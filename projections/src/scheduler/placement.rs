@@ -116,7 +116,7 @@ pub enum Dropped {
 /// What has become of one of the few agents that are compared for a shard.
 #[derive(Clone, Copy, Debug)]
 pub enum Comparison {
-    /// It was the only one left, so no cost was computed.
+    /// The agent was the only candidate left, so no cost was computed.
     Unopposed,
     Costed(Cost),
     Dropped(Dropped),

@@ -66,7 +66,7 @@ pub struct Findings {
 pub struct Inquiry {
     /// The `shard.assigned` event in question.
     index: EventIndex,
-    /// What has been reported since the previous assignment.
+    /// The rule and the placements that the scheduler has reported since the previous assignment.
     pub(super) turn: Option<Turn>,
     pub(super) placements: Vec<Placement>,
     pub findings: Option<Findings>,

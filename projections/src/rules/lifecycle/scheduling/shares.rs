@@ -42,7 +42,7 @@ const WHOLE: Amount = 1 << 80;
 #[derive(Clone, Copy, Default, Debug)]
 struct Account {
     held: Amount,
-    /// What has been given or promised since the holdings were counted. It cannot be taken away again.
+    /// The amount that has been assigned or promised since `held` was counted. Preemption cannot take this amount.
     granted: Amount,
     /// What the running and the waiting shards take together.
     wanted: Amount,
