@@ -77,7 +77,7 @@ const LOAD_PENALTY_PERMILLE: u64 = 500;
 const REGION_PENALTY_PERMILLE: u64 = 100;
 
 /// How the reasons begin that [`Scheduler::why_outranked`] gives.
-pub(crate) const OUTRANKED: &str = "ranked behind a like agent";
+pub(crate) const OUTRANKED: &str = "ranked behind a similar agent";
 
 /// What it would cost to give a shard to one agent. The module's introduction has the formula.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

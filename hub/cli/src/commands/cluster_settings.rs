@@ -97,10 +97,11 @@ pub async fn show(session: &Session) -> CommandResult {
     if format.is_table()
         && let Some(retention) = retention
     {
-        output::object(format, &retention, RETENTION);
+        let mut rows = output::rows::<Retention>(format, &retention, RETENTION);
         if let Some(scheduling) = scheduling {
-            output::object(format, &scheduling, SCHEDULING);
+            rows.extend(output::rows::<Scheduling>(format, &scheduling, SCHEDULING));
         }
+        output::lines(&rows);
         output::out("\n");
     }
     output::list(format, &verification, &verification.data, SETTINGS);

@@ -5,7 +5,6 @@ use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{Column, column, field, join, wide};
 use forge_api::explain::{Explanation, Reason};
 use forge_api::job::Job;
-use forge_api::readable::span;
 use forge_api::remedy::Suggestion;
 use forge_api::scheduling::{AssignmentExplanation, ComparedAgent};
 use forge_client::Request;
@@ -55,7 +54,7 @@ const ASSIGNMENT_COLUMNS: &[Column<AssignmentExplanation>] = &[
     field!("why this agent", why_agent),
     column("compared", |explanation| {
         join(&explanation.compared, "\n", |ComparedAgent { id, verdict, cost }| {
-            let cost = join(cost, "", |cost| format!("; costs {} ({})", span(cost.total_ms as u64), cost.parts()));
+            let cost = join(cost, "", |cost| format!("; costs {} ({})", cost.total(), cost.parts()));
             format!("{}: {verdict}{cost}", id.as_deref().unwrap_or("another agent"))
         })
     }),

@@ -5,7 +5,7 @@ use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
-use forge_api::readable::{grouped, span};
+use forge_api::readable::grouped;
 use forge_api::scheduling::{AssignmentExplanation, ComparedAgent};
 use maud::{Markup, html};
 
@@ -52,7 +52,7 @@ fn row(session: &Session, agent: &ComparedAgent) -> Markup {
         tr {
             td { @if let Some(id) = &agent.id { (id_link(session, id)) } @else { "Another agent" } }
             td { (sentence(&agent.verdict)) }
-            td class="num" { (agent.cost.as_ref().map_or(MISSING.into(), |cost| span(cost.total_ms as u64))) }
+            td class="num" { (agent.cost.as_ref().map_or(MISSING.into(), |cost| cost.total())) }
             td { (agent.cost.as_ref().map_or(MISSING.into(), |cost| cost.parts())) }
         }
     }

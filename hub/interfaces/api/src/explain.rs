@@ -46,7 +46,8 @@ pub struct Explanation {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<Holder>,
     /// In that case, when the job's next shard should start at the latest, if nothing else is submitted and every task
-    /// runs until its time limit. Absent if that cannot be told, as when very much other work goes first.
+    /// runs until its time limit. The estimate ignores preemption, which can move the start either way. Absent if the
+    /// time cannot be told, as when very much other work goes first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_start: Option<String>,
 }

@@ -90,6 +90,11 @@ pub struct PlacementCost {
 }
 
 impl PlacementCost {
+    /// Returns the total for people to read. Short times keep their decimals, which may have decided.
+    pub fn total(&self) -> String {
+        if self.total_ms < 1000.0 { format!("{:.2} ms", self.total_ms) } else { span(self.total_ms as u64) }
+    }
+
     /// Lists the parts of the cost, for people to read.
     pub fn parts(&self) -> String {
         let [run, latency, download] = [self.run_ms, self.latency_ms, self.download_ms].map(span);

@@ -136,6 +136,12 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
     };
     let assurance = task.assurance.filter(|assurance| *assurance != Assurance::Unchecked || job.verification.is_some());
     let attempts_url = format!("/jobs/{}/shards/{}", job.id, task.task);
+    let attempt = |attempt| {
+        html! {
+            a href=(attempts_url) title="All attempts" { (attempt) }
+            " " small { (link(&format!("{attempts_url}/attempts/{attempt}"), "Why this agent?")) }
+        }
+    };
     task.live
         .as_ref()
         .map_or_else(Properties::new, live_stats)
@@ -151,10 +157,7 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
                 .as_ref()
                 .map(|agent| html! { @if let Some(host) = &task.host { (host) " " } (id_link(session, agent)) }),
         )
-        .add_if_some(
-            "Attempt",
-            task.attempt.map(|attempt| html! { a href=(attempts_url) title="All attempts" { (attempt) } }),
-        )
+        .add_if_some("Attempt", task.attempt.map(attempt))
 }
 
 /// Renders why a task failed and which of its files were discarded, where either applies.
