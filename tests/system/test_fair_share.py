@@ -46,4 +46,6 @@ def test_colleague_gets_her_share_and_the_stopped_task_resumes(team):
     outcomes = sorted([attempt["outcome"] for attempt in task] for task in attempts)
     assert outcomes == [[], ["preempted_for_share", "accepted"]]
     assert "resumed saved" in team.forge(f"logs {sweep} --task {0 if attempts[0] else 1}")
+    events = team.get(f"/v1/events?subject={sweep}&type=preemption.ordered")["data"]
+    assert [event["data"]["for_job"] for event in events] == [None], "the claimant may be of another project"
     team.forge(f"cancel {sweep}")

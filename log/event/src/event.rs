@@ -341,5 +341,5 @@ events! { |e, index|
     ClusterDeclared Fact "cluster.declared" { json(fields) }
     ClusterFormed Fact "cluster.formed" { json(fields) }
     SchedulingChanged Fact(OperateCluster) "scheduling.changed" { json(fields) }
-    PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) json(fields) }
+    PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
 }

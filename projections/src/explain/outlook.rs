@@ -17,26 +17,29 @@ use forge_event::{AgentId, DurationMs, Elapsed, JobId, ProjectId, Resources, Sha
 const AGENTS_MAX: usize = 32;
 /// There is no estimate if more shards than this would go first.
 const SHARDS_AHEAD_MAX: usize = 256;
+/// Nor is there one if waiting jobs of more requirement classes than this need those agents. Each step visits them all.
+const CLASSES_MAX: usize = 64;
 
 /// What one person's running shards use of the agents that a waiting shard needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Holder {
-    pub project: ProjectId,
-    pub user: UserId,
+    /// `None` for all spot checks together. To name their owner would reveal which agent is checking whose job.
+    pub person: Option<(ProjectId, UserId)>,
     pub resources: Resources,
 }
 
 impl Explainer<'_> {
     /// Returns who is using the agents that could run a waiting shard, starting with the most CPUs.
     pub fn holders(&self, ShardId { job, shard }: ShardId) -> Vec<Holder> {
-        let mut totals: BTreeMap<(ProjectId, UserId), Resources> = BTreeMap::new();
+        let mut totals: BTreeMap<Option<(ProjectId, UserId)>, Resources> = BTreeMap::new();
         for (grant, each, count) in candidates(self, job, shard).flat_map(|agent| self.scheduler.in_use(agent)) {
             if let Some(person) = self.scheduler.queue().person_of(grant.job) {
+                let person = if grant.role.is_work() { Some(person) } else { None };
                 let total = totals.entry(person).or_insert(Resources::NONE);
                 *total = total.plus(each.times(count));
             }
         }
-        let holders = totals.into_iter().map(|((project, user), resources)| Holder { project, user, resources });
+        let holders = totals.into_iter().map(|(person, resources)| Holder { person, resources });
         let mut holders = Vec::from_iter(holders);
         holders.sort_by_key(|holder| Reverse(holder.resources.cpus));
         holders
@@ -62,7 +65,10 @@ impl Explainer<'_> {
                 && timetables.iter().any(|(agent, _)| scheduler.fleet().meets(*agent, class))
         };
         let competing = classes.referenced().filter(|class| competes(&classes[*class]));
-        let mut searches = Vec::from_iter(competing.map(|class| (class, Passed::default())));
+        let mut searches = Vec::from_iter(competing.take(CLASSES_MAX + 1).map(|class| (class, Passed::default())));
+        if searches.len() > CLASSES_MAX {
+            return None;
+        }
         let mut started_counts: BTreeMap<JobId, u64> = BTreeMap::new();
         for _ in 0..SHARDS_AHEAD_MAX {
             let firsts = searches

@@ -71,6 +71,17 @@ pub struct LogEntry {
 impl LogEntry {
     /// Returns an event without the fields for auditors. Gaps in `seq`, for example, would reveal hidden spot checks.
     pub fn for_client(event: &Exported) -> LogEntry {
+        let mut entry = LogEntry::common(event);
+        // The job that gets the resources may be another project's.
+        if matches!(event.data, EventData::PreemptionOrdered { .. }) {
+            entry.data["for_job"] = Value::Null;
+            entry.data["for_shard"] = Value::Null;
+        }
+        entry
+    }
+
+    /// Returns the fields that clients and auditors have in common.
+    fn common(event: &Exported) -> LogEntry {
         LogEntry {
             index: event.place.index.0,
             at: event.place.at.to_string(),
@@ -99,7 +110,7 @@ impl LogEntry {
             idempotency: event.by.and_then(|by| by.idempotency).map(|digest| digest.to_string()),
             request: event.by.and_then(|by| by.request).map(|digest| digest.to_string()),
             head: event.head.map(|digest| digest.to_string()),
-            ..LogEntry::for_client(event)
+            ..LogEntry::common(event)
         }
     }
 

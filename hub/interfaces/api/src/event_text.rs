@@ -47,6 +47,10 @@ fn details(data: EventData) -> Option<String> {
             }
         }
         ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),
+        PreemptionOrdered { shard, agent, for_job, .. } => {
+            let claimant = for_job.as_deref().unwrap_or("someone who is below their fair share");
+            format!("Task {shard} is being stopped on {agent} to make room for {claimant}")
+        }
         ShardResumed { shard, agent, .. } => format!("Shard {shard} resumed from a checkpoint on {agent}"),
         CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),
         AttemptLogged { shard, agent, .. } => format!("Error output for shard {shard} received from {agent}"),
@@ -163,9 +167,6 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::UserConsentSet(e) if e.is_allowed => format!("Allowed {} to run their jobs in place", e.provider),
         Event::UserConsentSet(e) => format!("Stopped {} from running their jobs in place", e.provider),
         Event::AgentCleared(AgentCleared { project, .. }) => format!("Cleared for the unchecked work of {project}"),
-        Event::PreemptionOrdered(e) => {
-            format!("Task {} is being stopped on {} to make room for {}", e.shard, e.agent, e.for_job)
-        }
         Event::SchedulingChanged(e) => match e.preempt_after {
             Some(after) => format!("Preemption starts after a wait of {}", crate::retention::show_period(after)),
             None => "Preemption turned off".into(),

@@ -48,9 +48,9 @@ pub fn explanation(source: source::Explanation) -> Explanation {
     }
 }
 
-/// Lists who is using the agents that a shard waits for. For a caller who sees only the project `tenant`, all other
-/// projects are one entry without names. So are the smallest holders, if there are too many.
-pub fn holders(holders: &[source::Holder], world: &World, tenant: Option<ProjectId>) -> Vec<Holder> {
+/// Lists who is using the agents that a shard waits for. The projects that the caller does not see are one entry
+/// without names, which also has the spot checks and, if there are too many holders, the smallest ones.
+pub fn holders(holders: &[source::Holder], world: &World, sees_project: impl Fn(ProjectId) -> bool) -> Vec<Holder> {
     let entry = |project, user, Resources { cpus, memory_bytes, gpu_permille, .. }| Holder {
         project,
         user,
@@ -60,8 +60,11 @@ pub fn holders(holders: &[source::Holder], world: &World, tenant: Option<Project
     };
     let mut entries = Vec::new();
     let mut rest = Resources::NONE;
-    for &source::Holder { project, user, resources } in holders {
-        if tenant.is_none_or(|tenant| tenant == project) && entries.len() < NAMED_HOLDERS_MAX {
+    for &source::Holder { person, resources } in holders {
+        if let Some((project, user)) = person
+            && sees_project(project)
+            && entries.len() < NAMED_HOLDERS_MAX
+        {
             let user = world.tenants.users().get(user).map(|user| user.name.clone());
             entries.push(entry(Some(world.tenants[project].name.clone()), user, resources));
         } else {

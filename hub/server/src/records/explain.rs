@@ -16,8 +16,7 @@ use forge_projections::explain::{Audience, Explainer, reuse};
 /// Number of a task's latest attempts that are listed.
 const ATTEMPTS_MAX: usize = 10;
 
-/// Explains a job or one of its shards, as far as the state can. `tenant` is the only project that the caller sees, if
-/// there is such a limit.
+/// Explains a job or one of its shards, as far as the state can.
 ///
 /// # Errors
 /// 404 if the job skips the shard.
@@ -25,7 +24,8 @@ pub fn job(
     job: FoundJob<'_>,
     shard: Option<ShardIndex>,
     now: Timestamp,
-    (audience, tenant): (Audience, Option<ProjectId>),
+    audience: Audience,
+    sees_project: impl Fn(ProjectId) -> bool,
     sees_pool: impl Fn(&Pool) -> bool,
 ) -> Result<Explanation, Problem> {
     let FoundJob { id, record, world, hub, .. } = job;
@@ -34,7 +34,7 @@ pub fn job(
         None => (format!("job {id}"), Explainer(world).job(id, audience)),
     };
     let found = found.ok_or_else(|| Problem::not_found(subject))?;
-    let holders = bodies::holders(&found.holders, world, tenant);
+    let holders = bodies::holders(&found.holders, world, sees_project);
     let mut explanation = Explanation { holders, ..bodies::explanation(found) };
     if world.is_unlimited(record.project()) {
         explanation.cost = None;

@@ -233,6 +233,11 @@ event_data! { |e, cx|
         job: String,
         agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String, batch_size: u32,
     }
+    PreemptionOrdered "preemption.ordered" {
+        job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber,
+        for_job: Option<String> = Some(e.for_job.to_string()),
+        for_shard: Option<ShardIndex> = Some(e.for_shard),
+    }
     ShardResumed "shard.resumed" { job: String, agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
     ShardAbandoned "shard.abandoned" {
         job: String,

@@ -269,10 +269,9 @@ impl Runner {
             lines.push(format!("  {} {}{by}{runs}", self.name_of(&agent.id.to_string()), agent.verdict));
         }
         if let Some(at) = e.latest_start {
-            let holders = e
-                .holders
-                .iter()
-                .map(|it| format!("{} has {}", self.name_of(&it.project.to_string()), it.resources.cpus));
+            let holders = e.holders.iter().filter_map(|it| {
+                Some(format!("{} has {}", self.name_of(&it.person?.0.to_string()), it.resources.cpus))
+            });
             lines.push(format!(
                 "  starts within {}s; CPUs: {}",
                 at.since(world.at).0 / 1000,

@@ -17,6 +17,9 @@ use forge_projections::World;
 use forge_projections::explain::{Unexplained, assignment};
 
 /// Explains a job's current state and what it is waiting for.
+///
+/// `headline` is a sentence for people, and `reason` a code for programs. `suggestions` has only advice that would
+/// change the outcome. If the job waits for busy machines, `holders` says who is using them.
 #[utoipa::path(get, path = "/v1/jobs/{id}/explain", operation_id = "explainJob", tag = "explain", params(("id" = String, Path)),
     responses((status = 200, body = Explanation)), security(("key" = ["read-jobs"])))]
 pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -26,6 +29,8 @@ pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Explains a shard's current state and what it is waiting for.
+///
+/// The answer has the same form as for a whole job. For a task that has been retried, it includes the last attempts.
 #[utoipa::path(get, path = "/v1/shards/{id}/explain", operation_id = "explainShard", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
     security(("key" = ["read-jobs"])))]
@@ -39,8 +44,17 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Responds with the explanation of a job or shard, including what its earlier attempts reported.
 async fn respond(request: &ApiRequest, view: &View, snapshot: &JobSnapshot, shard: Option<ShardIndex>) -> ApiResult {
     let job = snapshot.get();
-    let sees_pool = |pool: &_| request.access.sees_pool(job.world, pool);
-    let mut explanation = explain::job(job, shard, view.now(), (request.audience(), request.tenant), sees_pool)?;
+    let access = request.access;
+    let audience = request.audience();
+    let now = view.now();
+    let pinned = snapshot.clone();
+    // The work grows with the queue and the fleet, so it must not run where it would hold up other requests.
+    let explain = move |_: &_| {
+        let job = pinned.get();
+        let sees_pool = |pool: &_| access.sees_pool(job.world, pool);
+        explain::job(job, shard, now, audience, |project| access.sees_project(project), sees_pool)
+    };
+    let mut explanation = request.run(request.tenant, explain).await??;
     if let Some(task) = shard
         && job.record.has_tasks()
     {
@@ -87,6 +101,8 @@ pub async fn attempt(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Explains why an agent is or is not receiving work.
+///
+/// `headline` is a sentence for people, and `reason` a code for programs. `suggestions` says what would change it.
 #[utoipa::path(get, path = "/v1/agents/{id}/explain", operation_id = "explainAgent", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
     security(("key" = ["inspect-agents"])))]
