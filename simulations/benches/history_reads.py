@@ -29,6 +29,8 @@ READS = """
 /v1/cluster
 /v1/cluster/summary
 /v1/cluster/retention
+/v1/cluster/scheduling
+/v1/cluster/tokens
 /v1/events
 /v1/events?order=desc
 /v1/events?after={AGE[index]}
@@ -57,6 +59,7 @@ READS = """
 /v1/jobs/{AGE[job]}
 /v1/jobs/{AGE[job]}?at={AGE[index]}
 /v1/jobs/{AGE[simulation]}/convergence
+/v1/jobs/{AGE[job]}/archive
 /v1/jobs/{AGE[job]}/disputes
 /v1/jobs/{AGE[job]}/explain
 /v1/jobs/{AGE[job]}/inputs
@@ -73,6 +76,7 @@ READS = """
 /v1/jobs/{AGE[job]}/tasks/0/invocation
 /v1/jobs/{AGE[job]}/tasks/0/log
 /v1/jobs/{AGE[call]}/values
+/v1/jobs/{AGE[job]}/watch
 /v1/keys
 /v1/keys/{key}
 /v1/ledger/accounts
@@ -121,6 +125,7 @@ EXCEPTIONS = {
 
 #: Operations that return neither one page nor one object.
 NOT_MEASURED = {
+    "explainAttempt": "replays the log up to the assignment, like a read with `at`",
     "exportLog": "returns the whole log",
     "getBackup": "returns a snapshot and the records of all jobs",
 }

@@ -8,6 +8,7 @@ import time
 
 from playwright.sync_api import expect, sync_playwright
 
+import integrators
 import pages
 import team
 import workflows
@@ -61,6 +62,8 @@ def main(chromium, *selected):
             run("failed-job", lambda page, _: workflows.failed_job(page, hub))
             run("add-agent", lambda page, monitor: workflows.add_agent(page, hub, monitor, screenshots))
             run("payout", lambda page, _: workflows.payout(page, hub))
+            run("reference", lambda page, _: integrators.reference(page, hub, screenshots))
+            run("cross-origin", lambda page, _: integrators.cross_origin(browser, hub))
             run("team", lambda page, monitor: team.first_page(page, monitor, screenshots))
             run("failover", lambda page, _: workflows.failover(page, hub))
             browser.close()

@@ -7,8 +7,8 @@ from forge_client import AuthenticatedClient
 from forge_client.api.explain import explain_job
 from forge_client.api.jobs import get_job, get_job_result, list_jobs, list_shards, submit_job
 from forge_client.models import (
-    Job, JobRequest, JobRequestKind, JobState, MonteCarloResult, MonteCarloSpec, MonteCarloSpecEuropean,
-    MonteCarloSpecEuropeanOption, MonteCarloSpecModel, Problem, Reason, ShardState,
+    Job, JobState, MonteCarloJobRequest, MonteCarloJobRequestKind, MonteCarloResult, MonteCarloSpec,
+    MonteCarloSpecEuropean, MonteCarloSpecEuropeanOption, MonteCarloSpecModel, Problem, Reason, ShardState,
 )
 
 # The Black-Scholes price of the option below.
@@ -17,7 +17,7 @@ OPTION = MonteCarloSpecEuropean(spot=100, strike=100, rate=0.05, volatility=0.2,
 SPEC = MonteCarloSpec(model=MonteCarloSpecModel.EUROPEAN, params=OPTION, samples=100_000, seed=1)
 
 client = AuthenticatedClient(base_url=os.environ["FORGE_URL"], token=os.environ["FORGE_KEY"], raise_on_unexpected_status=True)
-request = JobRequest(kind=JobRequestKind.MONTE_CARLO, spec=SPEC)
+request = MonteCarloJobRequest(kind=MonteCarloJobRequestKind.MONTE_CARLO, spec=SPEC)
 key = str(uuid.uuid4())
 
 job = submit_job.sync(client=client, body=request, idempotency_key=key)

@@ -55,6 +55,11 @@ def oldest(collection, field="id"):
     return next((one[field] for one in found.json()["data"]), "p0")
 
 
+def unfinished_jobs():
+    found = requests.get(f"{URL}/v1/jobs?limit=500", headers=HEADERS, timeout=10)
+    return {job["id"] for job in found.json()["data"] if "ended_at" not in job}
+
+
 @functools.cache
 def known_parameters(method, path):
     """Returns path parameters that refer to an existing object."""
@@ -72,6 +77,13 @@ def known_parameters(method, path):
     if collection in ("jobs", "agents", "projects", "providers"):
         return {"id": oldest(collection)}
     return {"code": "not_found"}
+
+
+@schemathesis.hook
+def before_load_schema(ctx, raw_schema):
+    """Narrows `Forge-Version` to the hub's own, since it serves few others."""
+    version = requests.get(f"{URL}/livez", timeout=10).headers["Forge-Version"]
+    raw_schema["components"]["parameters"]["Forge-Version"]["schema"]["enum"] = [version]
 
 
 @schemathesis.hook
@@ -94,6 +106,12 @@ def before_call(ctx, case, kwargs):
         # These headers are mutually exclusive with `Forge-Join`, which the schema cannot express.
         case.headers.pop("Forge-Part", None)
         case.headers.pop("Upload-Offset", None)
+    if case.headers and "Forge-Min-Index" in case.headers and str(case.headers["Forge-Min-Index"]).isdigit():
+        # The hub would wait for a later event, and then fail. A number beyond 64 bits is left to be rejected.
+        if int(case.headers["Forge-Min-Index"]) < 2**64:
+            case.headers["Forge-Min-Index"] = "1"
+    if operation == "watchJob" and case.path_parameters.get("id") in unfinished_jobs():
+        case.path_parameters["id"] = oldest("jobs")  # The stream would not end.
     if operation == "revokeKey":
         case.path_parameters["id"] = "k1"
 

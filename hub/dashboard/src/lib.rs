@@ -83,6 +83,12 @@ impl Deref for Site {
     }
 }
 
+/// The [`routes`] that upload or download a file, and so need the deadline of a transfer.
+pub const TRANSFER_ROUTES: [&str; 4] =
+    ["/files", "/files/{digest}", "/jobs/{id}/input", "/jobs/{id}/tasks/{number}/file"];
+/// The [`routes`] that delete jobs, which have to settle first.
+pub const DELETION_ROUTES: [&str; 2] = ["/jobs/{id}/delete", "/groups/{id}/delete"];
+
 /// Returns the router for all pages and static assets.
 ///
 /// # Examples

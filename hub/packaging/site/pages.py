@@ -189,6 +189,8 @@ def rest_pages(description):
     pages = {}
     for path, methods in description["paths"].items():
         for method, operation in methods.items():
+            if operation["x-stability"] == "internal":
+                continue
             tag = operation["tags"][0]
             page = f"reference/operations/{tag}.md"
             pages.setdefault(page, f"# {tag.capitalize()}\n\n")
@@ -205,7 +207,7 @@ def rest_pages(description):
 
 
 def operation_text(operation):
-    text = f"{operation.get('summary', '')} ({operation.get('x-stability', 'unstable')})\n\n"
+    text = f"{operation.get('summary', '')}\n\n"
     text += f"{operation.get('description', '')}\n\n"
     parameters = [
         (each["name"], each.get("required"), each.get("schema", {}), each.get("description", ""))

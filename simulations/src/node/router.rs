@@ -32,6 +32,7 @@ pub(super) fn of(core: &Core, metrics: Arc<Metrics>, stop: CancellationToken) ->
         sessions_dir: None,
         serves_tls: false,
         alias_url: None,
+        cors_origins: Vec::new(),
         is_export: false,
     };
     let limits = LimitsConfig {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 /// Returns the method, path and accepted scopes of every authenticated route in the OpenAPI document.
 async fn protected_routes(cluster: &LocalCluster) -> Vec<(Method, String, Vec<String>)> {
-    let openapi = cluster.client().with_key("").get("/openapi.json").await.is(200).json();
+    let openapi = cluster.client().with_key("").get("/openapi.json?internal=true").await.is(200).json();
     let mut found = Vec::new();
     for (path, item) in openapi["paths"].as_object().expect("the OpenAPI document has paths") {
         for (method, operation) in item.as_object().expect("a path has operations") {

@@ -42,7 +42,7 @@ async fn every_post_rejects_unknown_fields_with_a_pointer() {
 async fn every_body_that_is_described_as_optional_can_be_left_out() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let description = client.get("/openapi.json").await.json();
+    let description = client.get("/openapi.json?internal=true").await.json();
     let mut checked = Vec::new();
     for (path, operations) in description["paths"].as_object().expect("paths") {
         for method in [Method::POST, Method::PUT, Method::PATCH] {

@@ -9,7 +9,7 @@ const CLIENT: [&str; 4] = ["jobs:read", "jobs:write", "blobs", "ledger:read"];
 
 /// Returns every route that addresses a project-owned object, with the ID filled in.
 async fn routes_to(cluster: &LocalCluster, job: &str, project: &str, key: &str) -> Vec<(Method, String)> {
-    let openapi = cluster.client().get("/openapi.json").await.is(200).json();
+    let openapi = cluster.client().get("/openapi.json?internal=true").await.is(200).json();
     let mut found = Vec::new();
     for (path, item) in openapi["paths"].as_object().expect("the OpenAPI document has paths") {
         let id = match path.split('/').nth(2) {

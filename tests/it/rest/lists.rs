@@ -163,7 +163,7 @@ async fn unknown_filter_or_value_is_rejected_by_name() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();
     let job = Job::submit(&client, null_job(1, 0)).await.id;
-    let openapi = client.get("/openapi.json").await.is(200).json();
+    let openapi = client.get("/openapi.json?internal=true").await.is(200).json();
     let paths = openapi["paths"].as_object().expect("the OpenAPI document has paths");
     let reads = paths.iter().filter(|(path, item)| path.starts_with("/v1/") && item["get"].is_object());
     for (path, _) in reads {

@@ -51,7 +51,7 @@ fn read(path: &str) -> String {
 /// Returns the method and the path of every REST operation and every form of the dashboard.
 async fn routes(client: &Client) -> BTreeSet<(String, String)> {
     let mut routes = BTreeSet::new();
-    for (path, item) in client.get("/openapi.json").await.json()["paths"].as_object().expect("paths") {
+    for (path, item) in client.get("/openapi.json?internal=true").await.json()["paths"].as_object().expect("paths") {
         routes.extend(item.as_object().expect("operations").keys().map(|method| (method.to_uppercase(), path.clone())));
     }
     let router = read("../hub/dashboard/src/lib.rs");

@@ -21,7 +21,7 @@ fn at(path: &str, point: impl std::fmt::Display) -> String {
 
 /// Returns the routes that accept `at`, with the IDs of existing objects filled in.
 async fn routes(client: &Client, jobs: &[String], agent: &str, provider: &str) -> Vec<String> {
-    let openapi = client.get("/openapi.json").await.is(200).json();
+    let openapi = client.get("/openapi.json?internal=true").await.is(200).json();
     let mut found = Vec::new();
     for (path, item) in openapi["paths"].as_object().expect("the OpenAPI document has paths") {
         let parameters = item["get"]["parameters"].as_array().into_iter().flatten();

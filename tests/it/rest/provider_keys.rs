@@ -92,7 +92,7 @@ async fn provider_key_sees_nothing_of_projects() {
     let admin = cluster.client();
     let own = owner(&mut cluster).await;
     let job = Job::submit(&admin, json!({"kind": "null", "spec": {"shards": 1}, "allow_wait": true})).await.id;
-    let openapi = admin.get("/openapi.json").await.is(200).json();
+    let openapi = admin.get("/openapi.json?internal=true").await.is(200).json();
     let mut allowed = BTreeSet::new();
     for (path, item) in openapi["paths"].as_object().expect("paths").iter().filter(|(path, _)| path.starts_with("/v1/"))
     {

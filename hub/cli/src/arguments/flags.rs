@@ -214,7 +214,9 @@ impl Flag {
                 bytes.into()
             }
             Type::Integer(_) => text.parse::<u64>()?.into(),
-            _ if self.name == "verify" => json!(verify_mode(text).ok_or_else(|| format!("expected {VERIFY_MODES}"))?),
+            _ if self.name == "verify" => {
+                json!(VerifyRequest::parse(text).ok_or_else(|| format!("expected {VERIFY_MODES}"))?)
+            }
             // The hub accepts only one unit, so `1h30m` becomes `90m`.
             _ if self.field.is_duration() && duration::parse(text).is_err() => {
                 duration::show(DurationMs(super::time::duration(text)?.as_millis().try_into()?)).into()
@@ -222,22 +224,6 @@ impl Flag {
             _ => text.into(),
         })
     }
-}
-
-/// Parses the value of `--verify`.
-fn verify_mode(text: &str) -> Option<VerifyRequest> {
-    let number = |text: &str| text.parse::<u8>().ok();
-    Some(match text.split(':').collect::<Vec<_>>()[..] {
-        ["none"] => VerifyRequest::None,
-        ["standard"] => VerifyRequest::Standard,
-        ["critical"] => VerifyRequest::Critical,
-        ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
-        ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
-        // Scripts for release 0.2 may use these two.
-        ["high"] => VerifyRequest::High,
-        ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
-        _ => return None,
-    })
 }
 
 impl<R: Request, const HAS_SETTINGS: bool> Flags<R, HAS_SETTINGS> {

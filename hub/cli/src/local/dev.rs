@@ -1,6 +1,6 @@
 //! `forge dev`: a hub cluster and its agents in a single process.
 
-use super::hub::{ListenFlags, storage_failed};
+use super::hub::{CorsFlags, ListenFlags, storage_failed};
 use super::installed::Program;
 use super::private_host;
 use super::ready::Ready;
@@ -78,6 +78,8 @@ pub struct DevOptions {
     pub data: PathBuf,
     #[command(flatten)]
     pub flags: ListenFlags,
+    #[command(flatten)]
+    pub cors: CorsFlags,
 }
 
 fn node_count(text: &str) -> Result<usize, String> {
@@ -193,6 +195,7 @@ async fn start_node(options: &DevOptions, number: usize, cluster: Option<&Client
     if options.flags.listen.is_some() && listen.rest.port() != 0 {
         file.listen = listen;
     }
+    options.cors.apply_to(&mut file);
     Ok(Node::start_upgradable(&directory, file, Some(Program::locate()?)).await?)
 }
 

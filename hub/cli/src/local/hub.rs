@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use bytesize::ByteSize;
 use forge_hub::budget::WorkMemory;
 use forge_hub::cluster::secret::Declaration;
+use forge_hub::ingress::CorsOrigin;
 use forge_hub::node::certificates::CaFiles;
 use forge_hub::node::config::{AGENTS_PORT, ConfigError, Listen, NodeFile, PEERS_PORT, REST_PORT, TlsConfig};
 use forge_hub::node::data_dir::{self, RecoveryAdvice};
@@ -121,8 +122,27 @@ pub struct RunFlags {
     /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
     #[arg(long, value_name = "SIZE", value_parser = work_memory)]
     pub work_memory: Option<WorkMemory>,
+    #[command(flatten)]
+    pub cors: CorsFlags,
     #[arg(skip)]
     pub declaration: Option<Declaration>,
+}
+
+/// The web pages that may call a node's REST API.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct CorsFlags {
+    /// Let web pages from this origin call the REST API, as in https://app.example.org (repeatable)
+    #[arg(long, value_name = "ORIGIN", value_delimiter = ',')]
+    cors_origin: Vec<CorsOrigin>,
+}
+
+impl CorsFlags {
+    /// Replaces the origins of a node's configuration, if any are given.
+    pub fn apply_to(&self, file: &mut NodeFile) {
+        if !self.cors_origin.is_empty() {
+            file.cors_origins.clone_from(&self.cors_origin);
+        }
+    }
 }
 
 impl ListenFlags {
@@ -221,6 +241,7 @@ pub fn settings(data: &Path, flags: &RunFlags) -> Result<NodeFile> {
     file.advertise_peers = flags.addresses.advertise_peers.clone().or(file.advertise_peers);
     file.peers.extend_from_slice(&flags.peer);
     file.tls = flags.tls.apply_to(file.tls);
+    flags.cors.apply_to(&mut file);
     file.declaration = flags.declaration.clone();
     file.limits.work_memory_bytes = flags.work_memory.or(file.limits.work_memory_bytes);
     Ok(file)

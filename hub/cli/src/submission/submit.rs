@@ -164,7 +164,12 @@ fn read_json(path: &PathBuf) -> Result<Value, Failure> {
         std::fs::read(path).with_context(|| format!("reading {}", path.display()))
     };
     let json = utf8(read.map_err(|error| Failure::usage(format!("{error:#}")))?);
-    serde_json::from_slice(&json).map_err(|e| Failure::usage(format!("{} is not valid JSON: {e}", path.display())))
+    let invalid = |error| Failure::usage(format!("{} is not valid JSON: {error}", path.display()));
+    let mut value = serde_json::from_slice(&json).map_err(invalid)?;
+    // The hub will not see how this file spells the numbers in a grid. The file is a whole request, or only its spec.
+    forge_api::shorthand::expand(&json, &mut value);
+    forge_api::shorthand::quote_grid_values(&json, &mut value);
+    Ok(value)
 }
 
 /// Converts to UTF-8 without a byte order mark. Windows tools often write UTF-16, or UTF-8 with a BOM.

@@ -95,14 +95,16 @@ fn commands(command: &clap::Command, path: &str, out: &mut String) {
 #[test]
 fn endpoints_are_up_to_date() {
     let description = forge_hub::ingress::openapi();
-    let mut table = String::from("| Request | Stability | Permission | Description |\n|---|---|---|---|\n");
+    let mut table = String::from("| Request | Permission | Description |\n|---|---|---|\n");
     for (path, methods) in description["paths"].as_object().expect("the description has paths") {
         for (method, operation) in methods.as_object().expect("a path has methods") {
-            let stability = operation["x-stability"].as_str().unwrap_or_default();
+            if operation["x-stability"] == "internal" {
+                continue;
+            }
             let permission = operation["x-permission"].as_str().unwrap_or_default();
             let summary = operation["summary"].as_str().unwrap_or_default();
             let method = method.to_uppercase();
-            writeln!(table, "| `{method} {path}` | {stability} | {permission} | {summary} |").expect("a string");
+            writeln!(table, "| `{method} {path}` | {permission} | {summary} |").expect("a string");
         }
     }
     check("rest.md", &table);

@@ -20,6 +20,7 @@ use axum::response::{IntoResponse, Redirect};
 use forge_api::change::RETRY_OF;
 use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
+use forge_api::fields::Request as _;
 use forge_api::job::{Job, JobState, Recall};
 use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, grouped, rounded_to, span};
 use forge_api::requests::ReasonRequest;
@@ -159,7 +160,7 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
 
 /// Returns the request that submitted the job. It is empty for a job from a list.
 pub fn request_of(job: &Job) -> JobRequest {
-    job.request.clone().and_then(|request| serde_json::from_value(request.into()).ok()).unwrap_or_default()
+    job.request.clone().and_then(|request| JobRequest::read(&request.into()).ok()).unwrap_or_default()
 }
 
 /// Formats the time from the job's submission until it finished, or until now.

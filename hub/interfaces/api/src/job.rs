@@ -257,9 +257,10 @@ pub struct Job {
     /// The files that the spec refers to. Absent in lists, and if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inputs: Vec<InputFile>,
-    /// The submitted request with all defaults filled in, which can be resubmitted as is. Absent in lists.
+    /// The submitted request with all defaults filled in, which can be resubmitted as is. An integer above 2^53, such
+    /// as a large seed, is a string of digits, so that JavaScript cannot round it. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Object>, example = json!({"kind": "null", "spec": {"shards": 3}, "priority": 5}))]
+    #[schema(value_type = Option<crate::submit::JobRequest>)]
     pub request: Option<Map<String, Value>>,
     /// Whether `wait` elapsed before the job changed or finished. Absent unless the request used `wait`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -279,6 +280,12 @@ impl Job {
     /// Returns whether the job's results are checked. Those of tasks are only on request.
     pub fn is_verifiable(&self) -> bool {
         !has_tasks(&self.kind) || self.verification.is_some()
+    }
+
+    /// Turns the integers in `request` and `metadata` that JavaScript would round into strings.
+    pub fn quote_large_integers(&mut self) {
+        let objects = self.request.iter_mut().chain(&mut self.metadata);
+        objects.flat_map(Map::values_mut).for_each(forge_spec::fields::integer::quote_large);
     }
 
     /// Returns the group that this job stands for in a collapsed list.

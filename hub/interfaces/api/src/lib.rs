@@ -68,6 +68,7 @@ pub mod scheduling;
 mod schema;
 pub mod set_aside;
 pub mod shard;
+pub mod shorthand;
 pub mod submit;
 pub mod table;
 pub mod task;

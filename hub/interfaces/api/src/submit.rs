@@ -167,6 +167,23 @@ fn hex_of(digest: &str) -> &str {
     digest.strip_prefix("blake3:").unwrap_or(digest)
 }
 
+impl VerifyRequest {
+    /// Parses the short form, such as `critical`, `redundant:20` or `quorum:3`.
+    pub fn parse(text: &str) -> Option<VerifyRequest> {
+        let number = |text: &str| text.parse::<u8>().ok();
+        Some(match text.split(':').collect::<Vec<_>>()[..] {
+            ["none"] => VerifyRequest::None,
+            ["standard"] => VerifyRequest::Standard,
+            ["high"] => VerifyRequest::High,
+            ["critical"] => VerifyRequest::Critical,
+            ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
+            ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
+            ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
+            _ => return None,
+        })
+    }
+}
+
 impl From<VerifyRequest> for Verify {
     fn from(request: VerifyRequest) -> Verify {
         match request {

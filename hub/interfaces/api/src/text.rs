@@ -4,11 +4,14 @@ use forge_event::{Credits, DurationMs, Timestamp};
 
 /// Parses an RFC 3339 timestamp with any offset. Times before 1970 are clamped to the epoch.
 ///
+/// A space may stand for the offset's `+`, because that is how an unescaped `+` arrives in a query string.
+///
 /// # Errors
 /// A message describing the expected format.
 pub fn time(text: &str) -> Result<Timestamp, &'static str> {
     let expected = "expected an RFC 3339 timestamp such as \"2026-11-23T10:14:03.221Z\"";
-    let time: jiff::Timestamp = text.parse().map_err(|_| expected)?;
+    let with_plus = || text.rsplit_once(' ').and_then(|(time, offset)| format!("{time}+{offset}").parse().ok());
+    let time: jiff::Timestamp = text.parse().ok().or_else(with_plus).ok_or(expected)?;
     Ok(Timestamp(u64::try_from(time.as_millisecond()).unwrap_or(0)))
 }
 
@@ -72,6 +75,8 @@ mod tests {
         let text = "2026-11-23T10:14:03.221Z";
         assert_eq!(time(text).map(|t| t.to_string()), Ok(text.into()));
         assert_eq!(time("2026-11-23T11:14:03.221+01:00"), time(text));
+        assert_eq!(time("2026-11-23T11:14:03.221 01:00"), time(text));
+        assert!(time("2026-11-23 10:14").is_err(), "a time without an offset is ambiguous");
         assert!(time("yesterday").is_err() && time("2026-11-23").is_err());
     }
 

@@ -9,12 +9,16 @@ use crate::records;
 use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Part, Partial};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, Method};
+use axum::http::{HeaderMap, HeaderName, Method, header};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, Digest, LeaseId, ProjectId, RequestOrigin, UserId};
 use forge_projections::tenants::Blob;
 
 pub const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
+
+/// The fix for the usual wrong ways to upload a file.
+pub const HOW_TO_UPLOAD: &str = "POST the file's contents as the whole body, as in: curl -X POST -T data.csv \
+    -H \"Authorization: Bearer $FORGE_KEY\" $FORGE_URL/v1/blobs";
 
 /// A blob request, authorised by an API key or a signed URL.
 pub struct BlobRequest {
@@ -151,6 +155,19 @@ impl BlobRequest {
     pub fn user(&self) -> Option<UserId> {
         let key = self.origin?.key;
         self.hub.read(|world| world.tenants.user_of(key))
+    }
+
+    /// Rejects a form upload, whose envelope would be stored as if it were the file.
+    ///
+    /// # Errors
+    /// 415 if the body is a multipart form.
+    pub fn reject_form(&self) -> Result<(), Problem> {
+        let content_type = self.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        if content_type.is_some_and(|text| text.to_ascii_lowercase().starts_with("multipart/form-data")) {
+            let detail = "an upload must be the file itself, and not a multipart form; nothing was stored";
+            return Err(Problem::new(Code::UnsupportedMediaType, detail).with_fix(HOW_TO_UPLOAD));
+        }
+        Ok(())
     }
 
     /// Names the caller's upload of a blob, or of one of its parts.

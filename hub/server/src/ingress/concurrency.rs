@@ -1,6 +1,8 @@
-//! Limits concurrent long polls and event streams, per node, project and user.
+//! Limits concurrent long polls, event streams and downloads of archives, per node, project and user.
 
+use super::archive::BUFFER_BYTES;
 use super::response::ApiError;
+use crate::records::archive::LISTING_BYTES_MAX;
 use forge_api::{Code, Problem};
 use forge_event::{ProjectId, UserId};
 use std::collections::HashMap;
@@ -12,8 +14,12 @@ const WAITERS_MAX: usize = 8192;
 /// Maximum number of event streams reading history at once. Others wait. Each buffers up to 1 MB until its client reads
 /// it.
 const HISTORY_READS_MAX: usize = 64;
+/// Maximum memory for the archives that are being downloaded. Each keeps its list of files until it has been sent.
+const ARCHIVE_BYTES_MAX: usize = 256 << 20;
 /// One project may use at most 1/N of each limit.
 const PROJECT_DIVISOR: usize = 4;
+
+const _: () = assert!(LISTING_BYTES_MAX + BUFFER_BYTES <= ARCHIVE_BYTES_MAX / PROJECT_DIVISOR / 2);
 
 /// Limits the long-running requests on this node, in total and for each project and user.
 pub struct ConcurrencyLimits {
@@ -29,6 +35,7 @@ pub struct ConcurrencyLimits {
 struct Limits {
     waiters: Arc<Semaphore>,
     history_reads: Arc<Semaphore>,
+    archive_bytes: Arc<Semaphore>,
 }
 
 impl Limits {
@@ -37,6 +44,7 @@ impl Limits {
         Limits {
             waiters: Arc::new(Semaphore::new(WAITERS_MAX / divisor)),
             history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX / divisor)),
+            archive_bytes: Arc::new(Semaphore::new(ARCHIVE_BYTES_MAX / divisor)),
         }
     }
 }
@@ -60,12 +68,10 @@ impl ConcurrencyLimits {
         projects.entry(project).or_insert_with(|| Limits::new(PROJECT_DIVISOR)).clone()
     }
 
-    /// Returns a user's limits, creating them on first use. A user gets half of a project's history reads.
+    /// Returns a user's limits, creating them on first use. A user gets half of a project's other limits.
     fn user(&self, user: UserId) -> Limits {
-        let new = || Limits {
-            waiters: Arc::new(Semaphore::new(self.waiters_per_user)),
-            history_reads: Arc::new(Semaphore::new(HISTORY_READS_MAX / PROJECT_DIVISOR / 2)),
-        };
+        let waiters = || Arc::new(Semaphore::new(self.waiters_per_user));
+        let new = || Limits { waiters: waiters(), ..Limits::new(2 * PROJECT_DIVISOR) };
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         users.entry(user).or_insert_with(new).clone()
     }
@@ -128,14 +134,35 @@ impl ConcurrencyLimits {
         project: Option<ProjectId>,
         user: Option<UserId>,
     ) -> Vec<OwnedSemaphorePermit> {
-        let mut levels = Vec::from_iter(user.map(|user| self.user(user)));
-        levels.push(self.project(project));
-        levels.push(self.node.clone());
         let mut permits = Vec::new();
-        for limits in levels {
+        for limits in self.levels(project, user) {
             permits.push(limits.history_reads.acquire_owned().await.expect("the semaphore is never closed"));
         }
         permits
+    }
+
+    /// Acquires the memory for the download of an archive, from the user's, the project's and the node's limit.
+    ///
+    /// # Errors
+    /// 429 if one of them has too little left.
+    pub fn acquire_archive(
+        &self,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+        bytes: usize,
+    ) -> Result<Vec<OwnedSemaphorePermit>, ApiError> {
+        let acquire = |limits: Limits| limits.archive_bytes.try_acquire_many_owned(bytes as u32);
+        let permits: Result<_, _> = self.levels(project, user).into_iter().map(acquire).collect();
+        let detail = "too many archives are being downloaded from this node; try again when one has finished";
+        Ok(permits.map_err(|_| Problem::new(Code::RateLimited, detail))?)
+    }
+
+    /// Returns the limits that apply to a caller, starting with the narrowest.
+    fn levels(&self, project: Option<ProjectId>, user: Option<UserId>) -> Vec<Limits> {
+        let mut levels = Vec::from_iter(user.map(|user| self.user(user)));
+        levels.push(self.project(project));
+        levels.push(self.node.clone());
+        levels
     }
 }
 
@@ -164,6 +191,15 @@ mod tests {
         let held: Vec<_> = std::iter::from_fn(|| read(1)).collect();
         assert_eq!(held.len(), 8);
         assert!(read(2).is_some());
+    }
+
+    #[test]
+    fn user_leaves_archives_for_colleagues_and_a_project_for_others() {
+        let limits = ConcurrencyLimits::new(8192);
+        let acquire = |project, user| limits.acquire_archive(Some(ProjectId(project)), Some(UserId(user)), 16 << 20);
+        let held = [1, 2, 3].map(|user| Vec::from_iter(std::iter::from_fn(|| acquire(4, user).ok())));
+        assert_eq!(held.each_ref().map(Vec::len), [2, 2, 0]);
+        assert!(acquire(5, 4).is_ok());
     }
 
     #[test]

@@ -268,6 +268,11 @@ impl EventStream {
         Ok(stream)
     }
 
+    /// Tells the client where the stream starts, so that it can resume there even if no event has arrived.
+    pub fn announce_position(&mut self) {
+        self.ready.push_back(Frame::default().id(self.cursor.to_string()));
+    }
+
     /// Moves the cursor past the last upgrade, so that a client can resume across it, and tells the client of the gap.
     fn skip_earlier_formats(&mut self) {
         let Some(handover) = horizon::upgrade(self.rest.hub.log().as_ref()) else { return };

@@ -41,7 +41,8 @@ pub fn parse_json(headers: &HeaderMap, bytes: &[u8]) -> Result<Value, ApiError> 
         let content_type = content_type.to_str().unwrap_or_default().split(';').next().unwrap_or_default().trim();
         if !content_type.eq_ignore_ascii_case("application/json") && !content_type.ends_with("+json") {
             let detail = format!("unsupported content type {content_type}; expected application/json");
-            return Err(Problem::new(Code::UnsupportedMediaType, detail).into());
+            let fix = "declare the body as JSON, as in: curl -H 'Content-Type: application/json' -d @job.json …";
+            return Err(Problem::new(Code::UnsupportedMediaType, detail).with_fix(fix).into());
         }
     }
     fields::parse(bytes)

@@ -1,10 +1,12 @@
 //! Middleware applied to every request: admission control, deadlines, problem bodies, common headers and the audit log.
 
+use super::blob_request::HOW_TO_UPLOAD;
 use super::body_drain::drain_unread;
 use super::client_version;
 use super::connections::{BusyGuard, Connection, TrackedBody};
 use super::origin::Origin;
 use super::rate_limits::Remaining;
+use super::request_kind::RequestKind;
 use super::response::{self, ApiError};
 use super::state::RestState;
 use super::trace_context::{trace_id, traceparent};
@@ -22,11 +24,6 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
-const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(75);
-/// The deadline of a transfer, which is enough for the largest blob at 32 KiB per second. A stalled one ends much
-/// sooner.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(25 * 86_400);
 /// Grace period after the deadline, during which a handler can still report the outcome itself.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// Delay before a 429 response. Without it, clients that ignore `Retry-After` would retry in a tight loop.
@@ -37,55 +34,6 @@ const URI_BYTES_MAX: usize = 8 << 10;
 /// Paths and methods are truncated to this length in problems and in the audit log.
 const PATH_LOGGED_BYTES_MAX: usize = 256;
 
-/// Determines a request's deadline and which concurrency limit applies to it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum RequestKind {
-    Short,
-    /// A long poll, a log export, or the deletion of jobs, which waits for them to settle.
-    LongPoll,
-    /// The upload or download of a blob, a task's file or part of a backup. Also an upgrade, which copies the state.
-    Transfer,
-}
-
-impl RequestKind {
-    /// Classifies a request by its method, path, query and `Prefer` header.
-    pub fn of(method: &Method, uri: &Uri, headers: &HeaderMap) -> RequestKind {
-        let mut preferences = headers.get_all("prefer").iter().filter_map(|p| p.to_str().ok());
-        let mut parameters = uri.query().unwrap_or_default().split('&');
-        // Backups, the files of tasks and blobs are all transfers. So is `/files`, to which the dashboard uploads.
-        let is_backup = uri.path().starts_with("/v1/backup");
-        // A task's files are under `/v1/jobs/JOB/tasks/TASK/files`.
-        let is_task_file = uri.path().starts_with("/v1/jobs/")
-            && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));
-        let is_job_or_group = uri.path().starts_with("/v1/jobs/") || uri.path().starts_with("/v1/groups/");
-        // The dashboard deletes jobs and groups by posting to their `/delete`.
-        let deletes_jobs = (method == Method::DELETE && is_job_or_group) || uri.path().ends_with("/delete");
-        if is_backup
-            || is_task_file
-            || matches!(uri.path(), "/v1/blobs" | "/files" | "/v1/cluster/upgrade")
-            || uri.path().starts_with("/v1/blobs/blake3:")
-        {
-            RequestKind::Transfer
-        } else if preferences.any(|p| p.contains("wait"))
-            || parameters.any(|p| p.starts_with("wait="))
-            || uri.path().ends_with("/export")
-            || deletes_jobs
-        {
-            RequestKind::LongPoll
-        } else {
-            RequestKind::Short
-        }
-    }
-
-    fn timeout(self) -> Duration {
-        match self {
-            RequestKind::Short => SHORT_TIMEOUT,
-            RequestKind::LongPoll => LONG_POLL_TIMEOUT,
-            RequestKind::Transfer => TRANSFER_TIMEOUT,
-        }
-    }
-}
-
 /// The time at which a handler must stop waiting. The middleware attaches it to every request.
 #[derive(Clone, Copy)]
 pub struct Deadline(pub Instant);
@@ -93,7 +41,7 @@ pub struct Deadline(pub Instant);
 impl Deadline {
     /// Returns the deadline of an ordinary request that starts now.
     pub fn of_short_request() -> Deadline {
-        Deadline(Instant::now() + SHORT_TIMEOUT)
+        Deadline(Instant::now() + RequestKind::Short.timeout())
     }
 }
 
@@ -186,7 +134,10 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     caller.set(|state| state.connection = connection);
     caller.set(|state| state.origin = Origin::of(request.uri(), request.headers(), rest.serves_tls));
     request.extensions_mut().insert(caller.clone());
-    let kind = RequestKind::of(request.method(), request.uri(), request.headers());
+    let kind = match rest.operations.of_route(&method, &route) {
+        Some(operation) => operation.kind(request.uri(), request.headers()),
+        None => RequestKind::of_page(&route),
+    };
     let deadline = started + kind.timeout();
     request.extensions_mut().insert(Deadline(deadline));
     let browser_headers = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };
@@ -203,11 +154,10 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
             error.into_response()
         }
         Ok(permit) => {
-            let is_blob_transfer = kind == RequestKind::Transfer && path.starts_with("/v1/blobs");
             let response = tokio::select! { biased;
                 response = with_deadline(next.run(request), deadline + DEADLINE_GRACE, &method, &id) => response,
                 // A transfer may take hours, so its deadline would not free its client from a disk that hangs.
-                () = rest.hub.until_withdrawn(), if is_blob_transfer => {
+                () = rest.hub.until_withdrawn(), if kind == RequestKind::Blob => {
                     ApiError::from(rest.hanging_disk_problem()).into_response()
                 }
             };
@@ -277,12 +227,11 @@ fn admit(
         return Err(Problem { status, ..Problem::new(Code::InvalidRequest, detail) }.into());
     }
     let limit = match kind {
-        // Probes take no time. If a flood of requests made them fail, a load balancer would send it to the next node.
-        _ if matches!(uri.path(), "/livez" | "/readyz") => return Ok(None),
+        RequestKind::Probe => return Ok(None),
         RequestKind::Short => &rest.requests,
-        RequestKind::LongPoll => return rest.concurrency.acquire_at_node().map(Some),
-        RequestKind::Transfer if uri.query().is_some_and(|query| query.contains("sig=")) => &rest.signed_transfers,
-        RequestKind::Transfer => &rest.transfers,
+        RequestKind::Long => return rest.concurrency.acquire_at_node().map(Some),
+        RequestKind::Blob if uri.query().is_some_and(|query| query.contains("sig=")) => &rest.signed_transfers,
+        RequestKind::Blob | RequestKind::Transfer => &rest.transfers,
     };
     let full = |_| Problem::new(Code::Overloaded, "this node is handling too many requests; try again");
     Ok(Some(limit.clone().try_acquire_owned().map_err(full)?))
@@ -371,10 +320,11 @@ fn framework_problem(response: &Response, method: &Method, path: &str) -> Option
         StatusCode::METHOD_NOT_ALLOWED => {
             let allowed = response.headers().get(header::ALLOW).and_then(|v| v.to_str().ok()).unwrap_or_default();
             let hint = if allowed.is_empty() { String::new() } else { format!("; allowed methods: {allowed}") };
-            Problem::new(
-                Code::MethodNotAllowed,
-                format!("{path} does not support {}{hint}", truncated(method.as_str())),
-            )
+            let detail = format!("{path} does not support {}{hint}", truncated(method.as_str()));
+            let problem = Problem::new(Code::MethodNotAllowed, detail);
+            // `curl -T` sends a PUT, and appends the file's name to a URL that ends with a slash.
+            let is_upload = path.starts_with("/v1/blobs") && [Method::PUT, Method::POST].contains(method);
+            if is_upload { problem.with_fix(HOW_TO_UPLOAD) } else { problem }
         }
         StatusCode::PAYLOAD_TOO_LARGE => Problem::new(Code::PayloadTooLarge, "request body is too large"),
         status if status.is_client_error() => Problem::new(Code::InvalidRequest, "malformed request"),
@@ -416,7 +366,7 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     let took = record.started.elapsed();
     let content_type = response.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     // A request that waits on purpose or transfers a file would distort the latency metric.
-    let has_waited = record.kind != RequestKind::Short
+    let has_waited = !matches!(record.kind, RequestKind::Short | RequestKind::Probe)
         || record.code == Some(Code::RateLimited)
         || content_type.starts_with(b"text/event-stream");
     let latency = if has_waited { None } else { Some(took) };
@@ -468,6 +418,8 @@ pub async fn unknown_path(uri: Uri) -> Response {
             Code::NotFound,
             "this operation has been removed; `forge audit verify` prints the trial balance",
         ),
+        ["v1", .., ""] => Problem::not_found(truncated(uri.path())).with_fix("remove the slash at the end"),
+        ["v1", ..] => Problem::not_found(truncated(uri.path())).with_fix("look the operation up at /docs"),
         _ => Problem::not_found(truncated(uri.path())),
     };
     ApiError::from(problem).into_response()

@@ -5,16 +5,19 @@
 
 mod acceptor;
 mod access;
+mod archive;
 mod authentication;
 mod blob_request;
 mod body_drain;
 mod client_version;
 mod concurrency;
 mod connections;
+mod cors;
 mod description;
 mod download;
 mod download_slots;
 mod event_stream;
+mod job_stream;
 mod json_body;
 mod limits;
 mod long_poll;
@@ -26,6 +29,7 @@ mod rate_limits;
 mod read_ahead;
 mod replay;
 mod request;
+mod request_kind;
 mod response;
 mod routes;
 mod state;
@@ -36,6 +40,7 @@ mod tunnel;
 mod upload_queues;
 mod view;
 
+pub use cors::CorsOrigin;
 pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;
 pub use state::Services;
@@ -138,9 +143,10 @@ pub fn router(services: Services, limits: RestLimits, shutdown: CancellationToke
     // Describing the API is slow, and a simulation starts many nodes.
     static API: LazyLock<(Router<RestState>, Operations)> = LazyLock::new(|| {
         let (routes, description) = routes::routes().split_for_parts();
-        (routes, Operations::of(&routes::docs::description(&description)))
+        (routes, Operations::of(&description::complete(&description)))
     });
     let (routes, operations) = &*API;
+    let cors_origins = services.cors_origins.clone();
     let state = RestState::new(services, limits, shutdown, operations);
     let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
         // Compress only for authenticated callers. Blobs, which have a `repr-digest`, are sent as they are, so that
@@ -150,15 +156,19 @@ pub fn router(services: Services, limits: RestLimits, shutdown: CancellationToke
     let compressible = SizeAbove::new(COMPRESS_BYTES_MIN)
         .and(may_compress)
         .and(NotForContentType::SSE)
+        .and(NotForContentType::const_new("application/gzip"))
         .and(NotForContentType::const_new("application/octet-stream"));
 
-    let api = routes.clone().merge(routes::docs::serve_description());
+    let api = routes.clone().merge(routes::docs::reference());
     let api = api.route(forge_protocol::TUNNEL_PATH, axum::routing::get(tunnel::open)).with_state(state.clone());
-    api.clone()
+    let router = api
+        .clone()
         .merge(forge_dashboard::routes(dashboard_node(api, &state)))
         .fallback(middleware::unknown_path)
         .layer(axum::middleware::from_fn_with_state(state, middleware::handle))
-        .layer(CompressionLayer::new().compress_when(compressible))
+        .layer(CompressionLayer::new().compress_when(compressible));
+    // This layer is the outermost, so that a page can also read the errors of the middleware.
+    if cors_origins.is_empty() { router } else { router.layer(cors::layer(cors_origins)) }
 }
 
 /// Builds the dashboard's interface to this node.

@@ -3,9 +3,10 @@
 use super::access::Access;
 use super::authentication::{authenticate, presented_key, unauthenticated};
 use super::json_body::{parse_json, read_body};
-use super::middleware::{Caller, Deadline, RequestKind};
+use super::middleware::{Caller, Deadline};
 use super::origin::Origin;
 use super::query;
+use super::request_kind::RequestKind;
 use super::response::{self, ApiError};
 use super::state::RestState;
 use super::trace_context::traceparent;
@@ -19,7 +20,7 @@ use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
-use forge_api::{Code, Problem, fields, fingerprint, key};
+use forge_api::{Code, Problem, fields, fingerprint, key, shorthand};
 use forge_event::{
     Credential, Digest, Event, EventIndex, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
 };
@@ -90,13 +91,13 @@ impl FromRequestParts<RestState> for ApiRequest {
             caller.set_rate_limit(remaining);
         }
         rate_check?;
-        let is_long_poll = RequestKind::of(&parts.method, &parts.uri, &parts.headers) == RequestKind::LongPoll;
+        let operation = rest.operations.find(parts);
+        let is_long_poll = operation.is_some_and(|found| found.kind(&parts.uri, &parts.headers) == RequestKind::Long);
         let long_poll = if is_long_poll { Some(rest.concurrency.acquire_for(tenant, key.user)?) } else { None };
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
 
-        let operation = rest.operations.find(parts);
         let segments = RawPathParams::from_request_parts(parts, rest).await;
         let target = segments.iter().flatten().find(|(name, _)| *name == "id").map(|(_, id)| id.to_owned());
         let unlisted = || Problem::new(Code::Forbidden, "no permission covers this operation");
@@ -136,6 +137,9 @@ impl FromRequestParts<RestState> for ApiRequest {
         if !request.method.is_safe() {
             request.idempotency()?;
         }
+        // Every operation accepts these two, so one that has no use for them must still reject a malformed value.
+        request.is_local_read()?;
+        request.min_index()?;
         // Replace the name in `?project=` with an ID, so that renames do not affect past states, pages or retries.
         if let Some((_, project)) = request.parameters.iter_mut().find(|(name, _)| name == "project")
             && !project.is_empty()
@@ -314,14 +318,29 @@ impl ApiRequest {
     /// 503 if that is currently impossible.
     pub async fn wait_for_consistency(&self) -> Result<View, ApiError> {
         self.wait_for_min_index().await?;
+        if self.is_local_read()? {
+            return Ok(View::local(self.hub()));
+        }
+        self.barrier().await?;
+        self.recheck_key()?;
+        Ok(View::present(self.hub()))
+    }
+
+    /// Returns whether the request accepts this node's state, even if that is stale.
+    fn is_local_read(&self) -> Result<bool, Problem> {
         match self.parameter("consistency") {
-            None | Some("linearizable" | "lease") => {
-                self.barrier().await?;
-                self.recheck_key()?;
-                Ok(View::present(self.hub()))
-            }
-            Some("local") => Ok(View::local(self.hub())),
-            Some(_) => Err(Problem::bad_parameter("consistency", "expected `linearizable`, `lease` or `local`").into()),
+            None | Some("linearizable" | "lease") => Ok(false),
+            Some("local") => Ok(true),
+            Some(_) => Err(Problem::bad_parameter("consistency", "expected `linearizable`, `lease` or `local`")),
+        }
+    }
+
+    /// Parses the `Forge-Min-Index` header, if there is one.
+    fn min_index(&self) -> Result<Option<EventIndex>, Problem> {
+        let Some(value) = self.headers.get(response::MIN_INDEX) else { return Ok(None) };
+        match value.to_str().ok().and_then(|text| text.parse().ok()) {
+            Some(index) => Ok(Some(EventIndex(index))),
+            None => Err(Problem::bad_parameter("Forge-Min-Index", "expected an event index")),
         }
     }
 
@@ -333,9 +352,7 @@ impl ApiRequest {
 
     /// Waits until this node has applied the event in the `Forge-Min-Index` header, if there is one.
     async fn wait_for_min_index(&self) -> Result<(), ApiError> {
-        let Some(value) = self.headers.get(response::MIN_INDEX) else { return Ok(()) };
-        let index = value.to_str().ok().and_then(|t| t.parse().ok()).map(EventIndex);
-        let index = index.ok_or_else(|| Problem::bad_parameter("Forge-Min-Index", "expected an event index"))?;
+        let Some(index) = self.min_index()? else { return Ok(()) };
         // A request that has to wait needs a permit, so that such requests cannot crowd out others.
         let busy =
             |_| Problem::new(Code::Overloaded, "too many requests are waiting for this node to catch up; try again");
@@ -366,6 +383,11 @@ impl ApiRequest {
         if live { Ok(()) } else { Err(unauthenticated(Some(self.key)).into()) }
     }
 
+    /// Restarts the deadline, for a response that goes on after its handler has returned.
+    pub fn renew_deadline(&mut self) {
+        self.requester.deadline = Deadline::of_short_request().0;
+    }
+
     /// Returns when the key expires, capped at one year from now.
     pub fn expires_at(&self) -> Instant {
         let now = self.hub().clock().now();
@@ -391,6 +413,14 @@ impl ApiRequest {
     pub async fn json_body(&self, body: Body) -> Result<Value, ApiError> {
         let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
         parse_json(&self.headers, &bytes)
+    }
+
+    /// Like [`ApiRequest::json_body`], for a body with a job's spec, which may use [`shorthand`] forms.
+    pub async fn job_body(&self, body: Body) -> Result<Value, ApiError> {
+        let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
+        let mut body = parse_json(&self.headers, &bytes)?;
+        shorthand::expand(&bytes, &mut body);
+        Ok(body)
     }
 
     /// Like [`ApiRequest::json_body`], but treats an empty body as `{}`.

@@ -4,12 +4,19 @@ use crate::handle::{Hub, horizon};
 use crate::records::history::before_upgrade;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use forge_api::blob::WARNING_HEADER;
 use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 use forge_projections::{CommandError, FieldFault, Rejection};
+use futures::Stream;
 use serde::Serialize;
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// How often a silent stream sends a comment, so that proxies keep it open.
+const HEARTBEAT: Duration = Duration::from_secs(15);
 
 pub const LOG_INDEX: HeaderName = HeaderName::from_static("forge-log-index");
 /// The timestamp of the state shown by a point-in-time response.
@@ -102,6 +109,14 @@ pub fn with_upgrade_warning(mut response: Response, hub: &Hub, after: EventIndex
 pub fn json(status: StatusCode, body: &impl Serialize) -> Response {
     let bytes = serde_json::to_vec(body).expect("bodies have string keys and finite numbers");
     with_type(status, "application/json", bytes)
+}
+
+/// Builds a response that streams server-sent events.
+pub fn server_sent_events(frames: impl Stream<Item = Result<sse::Event, Infallible>> + Send + 'static) -> Response {
+    let mut response = Sse::new(frames).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive")).into_response();
+    // Keep proxies such as nginx from buffering the stream.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
 }
 
 /// Serializes one line of an NDJSON body, including the newline.

@@ -2,6 +2,7 @@
 
 use super::body_drain::DRAINS_MAX;
 use super::concurrency::ConcurrencyLimits;
+use super::cors::CorsOrigin;
 use super::download_slots::DownloadSlots;
 use super::limits::RestLimits;
 use super::query::Operations;
@@ -66,6 +67,8 @@ pub struct Services {
     pub serves_tls: bool,
     /// This node's URL under the first of its certificate's additional names (`tls.names`).
     pub alias_url: Option<String>,
+    /// The origins of the web pages that may call the API.
+    pub cors_origins: Vec<CorsOrigin>,
     /// Whether this is a read-only view of an exported log rather than a cluster node.
     pub is_export: bool,
 }

@@ -3,7 +3,7 @@
 use super::addresses::{self, AddressError, HostPort};
 use super::data_dir::{holds_a_node, write_private};
 use crate::cluster::secret::Declaration;
-use crate::ingress::LimitsConfig;
+use crate::ingress::{CorsOrigin, LimitsConfig};
 use crate::storage::blobs::BucketConfig;
 use crate::storage::scrub::ScrubConfig;
 use forge_event::{Addresses, NodeId};
@@ -82,6 +82,9 @@ pub struct NodeFile {
     /// Serve REST without TLS. Only allowed on loopback addresses.
     #[serde(default)]
     pub plain_rest: bool,
+    /// The origins of the web pages that may call the REST API.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cors_origins: Vec<CorsOrigin>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub seeds: Vec<Seed>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -99,9 +102,11 @@ pub struct NodeFile {
     pub declaration: Option<Declaration>,
 }
 
-/// The tables of `node.toml` that do not depend on the node's machine.
+/// The parts of `node.toml` that do not depend on the node's machine.
 #[derive(Serialize, Deserialize)]
 struct SharedSettings {
+    #[serde(default)]
+    cors_origins: Vec<CorsOrigin>,
     blobs: Option<BucketConfig>,
     limits: LimitsConfig,
     scrub: ScrubConfig,
@@ -151,8 +156,9 @@ impl NodeFile {
 
     /// Returns the settings that should be the same on all nodes, as TOML.
     pub(super) fn shared_settings(&self) -> String {
-        let NodeFile { blobs, limits, scrub, testing, .. } = self.clone();
-        toml::to_string(&SharedSettings { blobs, limits, scrub, testing }).expect("the configuration is serialisable")
+        let NodeFile { cors_origins, blobs, limits, scrub, testing, .. } = self.clone();
+        toml::to_string(&SharedSettings { cors_origins, blobs, limits, scrub, testing })
+            .expect("the configuration is serialisable")
     }
 
     /// Returns this configuration with another node's [shared settings](Self::shared_settings). `dir` is used only in
@@ -162,8 +168,8 @@ impl NodeFile {
             path: NodeFile::path(dir),
             reason: format!("cannot take over the settings of the other nodes: {}", error.message()),
         };
-        let SharedSettings { blobs, limits, scrub, testing } = toml::from_str(text).map_err(malformed)?;
-        Ok(NodeFile { blobs, limits, scrub, testing, ..self })
+        let SharedSettings { cors_origins, blobs, limits, scrub, testing } = toml::from_str(text).map_err(malformed)?;
+        Ok(NodeFile { cors_origins, blobs, limits, scrub, testing, ..self })
     }
 
     /// Returns the path of `node.toml` in a data directory.

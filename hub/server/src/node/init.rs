@@ -250,6 +250,7 @@ pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) 
         seeds: Vec::new(),
         blobs: None,
         tls: settings.tls,
+        cors_origins: Vec::new(),
         limits: LimitsConfig::default(),
         scrub: ScrubConfig::default(),
         testing: None,

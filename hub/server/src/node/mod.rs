@@ -217,6 +217,7 @@ impl Node {
             sessions_dir: Some(dir.join(data_dir::SESSIONS_DIR)),
             serves_tls,
             alias_url: file.alias_url(),
+            cors_origins: file.cors_origins.clone(),
             is_export: false,
         };
         // These run on the main runtime, off the log thread.

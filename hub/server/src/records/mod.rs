@@ -7,6 +7,7 @@
 //! * A [`Snapshot`] pins the present or a past state, for anything longer. Do not keep one while waiting for events.
 
 pub mod agent_tasks;
+pub mod archive;
 mod attempts;
 pub mod blobs;
 pub mod convergence;

@@ -3,7 +3,7 @@
 //! Each of them starts as a [`Draft`], and passes through the same steps:
 //!
 //! 1. A repeated request gets its original response, and goes no further.
-//! 2. `references` resolves what the draft takes from earlier jobs.
+//! 2. `references` resolves what the draft takes from earlier jobs, and `input_map` stores a manifest if one is needed.
 //! 3. `inputs` decides which blobs the client may name, and has the adapter validate them.
 //! 4. `variables` moves the values of environment variables out of the spec. A dry run gets an `estimate` instead.
 //! 5. The work is committed. An addition always comes with its plan, and so does a small job; see `early_plan`.
@@ -11,6 +11,7 @@
 mod additions;
 mod early_plan;
 mod estimate;
+mod input_map;
 mod inputs;
 mod references;
 mod retry;
@@ -22,14 +23,16 @@ use forge_api::change::TRACEPARENT;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::submit::{self, Submission};
-use forge_api::{Code, Problem};
+use forge_api::{Code, Problem, shorthand};
 use forge_event::limits::LABELS_MAX;
 use forge_event::{Digest, EventIndex, JobId, JobSubmitted, ProjectId, RequestOrigin};
 use forge_projections::adapter::Adapter;
 use forge_projections::{Committed, rules};
 use inputs::Validated;
 use references::References;
-use serde_json::Value;
+use serde_json::{Value, json};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 /// A request to run something.
 pub struct Submitter<'r> {
@@ -49,6 +52,8 @@ struct Draft {
     /// The submission, with a placeholder for the digest of each of the `references`.
     submission: Submission,
     references: Option<References>,
+    /// The input files of a command that has listed them itself. The digest of its manifest is then a placeholder too.
+    input_files: Option<BTreeMap<String, Digest>>,
 }
 
 /// Rejects a client that has too many jobs, which is cheaper before its request has been read.
@@ -89,9 +94,13 @@ impl Submitter<'_> {
     fn draft(&self, project: ProjectId, body: &Value) -> Result<Draft, Problem> {
         let adapters = self.requester.hub.adapters();
         let references = References::find(body, adapters);
-        let body = references.as_ref().map_or(body, References::body);
-        let submission = submit::read(body, project, adapters).map_err(Problem::fields)?;
-        Ok(Draft { submission, references })
+        let mut body = Cow::Borrowed(references.as_ref().map_or(body, References::body));
+        let input_files = shorthand::input_files(&body).map_err(Problem::fields)?;
+        if input_files.is_some() {
+            body.to_mut()["spec"]["inputs"] = json!(Digest::default());
+        }
+        let submission = submit::read(&body, project, adapters).map_err(Problem::fields)?;
+        Ok(Draft { submission, references, input_files })
     }
 
     /// Waits until this node knows the blobs and jobs that a draft names, which may have been created through another.
@@ -144,6 +153,11 @@ impl Submitter<'_> {
         if let Some(references) = draft.references {
             fact.input_jobs = references.jobs().collect();
             let spec = references.resolve(self, fact.project).await?;
+            replace_spec(&mut fact, adapter, &spec)?;
+        }
+        if let Some(files) = draft.input_files {
+            let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
+            spec["inputs"] = json!(input_map::store(self, fact.project, files).await?);
             replace_spec(&mut fact, adapter, &spec)?;
         }
         let mut validated = inputs::validate(self.requester, adapter, fact, open_job).await?;

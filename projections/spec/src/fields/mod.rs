@@ -26,6 +26,8 @@
 //! ```
 
 pub mod duration;
+mod example;
+pub mod integer;
 mod parse;
 mod read;
 mod schema;
@@ -88,7 +90,7 @@ pub enum Presence {
 /// The JSON type of a value and the constraints on it.
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// An integer. Exact floats such as `1e6` are accepted too.
+    /// An integer. Exact floats such as `1e6` are accepted too, and so is a [large one](integer) in quotes.
     Integer(RangeInclusive<u64>),
     /// An unsigned 64-bit integer, written as a number or a decimal string.
     Seed,

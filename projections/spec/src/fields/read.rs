@@ -1,6 +1,6 @@
 //! Validates JSON against field descriptions and fills in defaults.
 
-use super::{Entries, Field, Format, Kind, Presence, Type, Variant};
+use super::{Entries, Field, Format, Kind, Presence, Type, Variant, integer};
 use crate::faults::{Faults, did_you_mean, excerpt};
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -86,7 +86,13 @@ struct Node<'a> {
 impl<'a> Node<'a> {
     /// Validates the value against a type, and returns it with defaults filled in. Adds a fault if it is invalid.
     fn read(&self, expected: &Type, faults: &mut Faults) -> Option<Value> {
+        if let Some(shape) = self.missed_shape(expected) {
+            return self.reject_shape(shape, expected, faults);
+        }
         match expected {
+            Type::Integer(range) if let Some(number) = integer::unquote(self.value) => {
+                Node { pointer: self.pointer.clone(), value: &number.into(), ..*self }.integer(range, faults)
+            }
             Type::Integer(range) => self.integer(range, faults),
             Type::Seed => self.seed(faults),
             Type::Number { min, max, above } => self.number(*min, *max, *above, faults),
@@ -103,6 +109,30 @@ impl<'a> Node<'a> {
             Type::Map(entries) => self.map(entries, faults),
             Type::AnyOf(types) => self.read(self.select(types, faults)?, faults),
         }
+    }
+
+    /// Names the JSON type that a structured or formatted value must have, unless this value has it.
+    fn missed_shape(&self, expected: &Type) -> Option<&'static str> {
+        match expected {
+            Type::List(..) if !self.value.is_array() => Some("an array"),
+            Type::Object(_) | Type::Choice(_) | Type::Map(_) if !self.value.is_object() => Some("an object"),
+            Type::Formatted(_) if !self.value.is_string() => Some("a string"),
+            Type::Blob if !self.value.is_string() => Some("a blob digest"),
+            _ => None,
+        }
+    }
+
+    /// Adds a fault about a value of the wrong JSON type, with an example of a right one.
+    fn reject_shape<T>(&self, shape: &str, expected: &Type, faults: &mut Faults) -> Option<T> {
+        let example = match expected {
+            // The value may only lack its quotes, as a number among a command's arguments does.
+            Type::Formatted(format) if self.value.is_number() && (format.accepts)(&self.value.to_string()) => {
+                format!("\"{}\"", self.value)
+            }
+            _ if self.example.is_null() || matches!(expected, Type::Blob) => expected.example(),
+            _ => self.example.to_string(),
+        };
+        self.reject_type(shape, &format!("use {shape} such as {example}"), faults)
     }
 
     /// The field's name or, for an array item, the array's name.
@@ -125,21 +155,26 @@ impl<'a> Node<'a> {
     /// Converts the value with `cast`, or adds a fault that says which type was `expected`.
     fn cast<T>(&self, expected: &str, cast: impl Fn(&'a Value) -> Option<T>, faults: &mut Faults) -> Option<T> {
         cast(self.value).or_else(|| {
-            let found = match self.value {
-                Value::Null => "null",
-                Value::Bool(_) => "a boolean",
-                Value::Number(_) => "a number",
-                Value::String(_) => "a string",
-                Value::Array(_) => "an array",
-                Value::Object(_) => "an object",
+            let fix = match self.value.as_str().and_then(|text| serde_json::from_str::<Value>(text).ok()) {
+                Some(unquoted @ (Value::Number(_) | Value::Bool(_))) if !expected.starts_with("one of") => {
+                    format!("use {expected}, without quotes around {unquoted}")
+                }
+                _ => format!("use {expected}"),
             };
-            self.reject(
-                FailureCode::WrongType,
-                format!("expected {expected}, found {found}"),
-                &format!("use {expected}"),
-                faults,
-            )
+            self.reject_type(expected, &fix, faults)
         })
+    }
+
+    fn reject_type<T>(&self, expected: &str, fix: &str, faults: &mut Faults) -> Option<T> {
+        let found = match self.value {
+            Value::Null => "null",
+            Value::Bool(_) => "a boolean",
+            Value::Number(_) => "a number",
+            Value::String(_) => "a string",
+            Value::Array(_) => "an array",
+            Value::Object(_) => "an object",
+        };
+        self.reject(FailureCode::WrongType, format!("expected {expected}, found {found}"), fix, faults)
     }
 
     /// Accepts a whole number in `range`. Otherwise it adds a fault that suggests what to write instead.
@@ -292,7 +327,10 @@ impl<'a> Node<'a> {
 
     /// Validates an object's fields, fills in their defaults, and adds a fault for each unknown one.
     fn object(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
-        let map = self.cast("an object", Value::as_object, faults)?;
+        // A spec and its variants come here directly, so their shape has not been checked.
+        let Some(map) = self.value.as_object() else {
+            return self.reject_shape("an object", &Type::Object(fields.into()), faults);
+        };
         let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
         for (key, value) in map.iter().filter(|(key, _)| !names.contains(&key.as_str())).take(UNKNOWN_FIELDS_MAX) {
             let expected = if names.is_empty() {
@@ -300,7 +338,11 @@ impl<'a> Node<'a> {
             } else {
                 format!("expected one of {}", names.join(", "))
             };
-            let fix = did_you_mean(key, &names).unwrap_or_else(|| "remove it".into());
+            let has_key = |field: &&Field| matches!(&field.value, Type::Object(inner) if inner.iter().any(|inner| inner.name == key));
+            let fix = match fields.iter().find(has_key) {
+                Some(parent) => format!("move it into `{}`", parent.name),
+                None => did_you_mean(key, &names).unwrap_or_else(|| "remove it".into()),
+            };
             let detail = format!("unknown field `{}`; {expected}", excerpt(key));
             faults.add(self.child(key, value).pointer, FailureCode::UnknownField, detail, &fix);
         }
@@ -397,11 +439,10 @@ impl<'a> Node<'a> {
 /// The value to suggest for a missing field.
 fn placeholder(value: &Type, example: &Value) -> String {
     match value {
-        Type::Blob => "\"blake3:…\"".into(),
+        Type::Blob | Type::Formatted(_) => value.example(),
         Type::Enum(values) => alternatives(values),
-        Type::Formatted(format) => format!("\"{}\"", format.example),
         Type::List(items, _) => format!("[{}]", placeholder(items, &example[0])),
-        _ if example.is_null() => "…".into(),
+        _ if example.is_null() => value.example(),
         _ => example.to_string(),
     }
 }
@@ -431,9 +472,21 @@ mod tests {
             "/2 wrong_type use 100",
             "/3 out_of_range the nearest allowed value is 1000",
             "/4 out_of_range the nearest allowed value is 1",
-            "/5 wrong_type use an integer",
+            "/5 wrong_type use an integer, without quotes around 5",
         ];
         assert_eq!(faults(&integers, json!([5, 1e2, 99.5, 1e30, -0.5, "5"])), expected);
+    }
+
+    #[test]
+    fn value_of_the_wrong_shape_gets_an_example() {
+        let axis = Type::Object(vec![optional("name", Type::String, ""), optional("table", Type::Blob, "")]);
+        let body = Type::Object(vec![optional("each", list(axis.clone(), 0..=9), ""), optional("axis", axis, "")]);
+        let expected = [
+            "/table unknown_field move it into `axis`",
+            r#"/each wrong_type use an array such as [{"name": "text", "table": "blake3:…"}]"#,
+            r#"/axis wrong_type use an object such as {"name": "text", "table": "blake3:…"}"#,
+        ];
+        assert_eq!(faults(&body, json!({"each": {}, "axis": 5, "table": 1})), expected);
     }
 
     #[test]

@@ -97,7 +97,11 @@ fn axis() -> Vec<Field> {
     let bound = || between(-(BOUND_MAX as f64), BOUND_MAX as f64);
     vec![
         optional("name", name(), "The parameter that `values` or the range varies."),
-        optional("values", list(text(), 1..=VALUES_MAX), "The parameter's values."),
+        optional(
+            "values",
+            list(text(), 1..=VALUES_MAX),
+            "The parameter's values. A number reaches the program exactly as it is written, so `0.10` stays `0.10`.",
+        ),
         optional("from", bound(), "First integer of a range."),
         optional("to", bound(), "End of the range, inclusive."),
         optional("step", Type::Integer(1..=BOUND_MAX), "Increment of the range; 1 if omitted."),
@@ -123,7 +127,11 @@ pub fn describe() -> Kind {
             json!([]),
             "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
         ),
-        optional("inputs", Type::Blob, "A JSON manifest of the files that appear in each task's folder."),
+        optional(
+            "inputs",
+            Type::Blob,
+            "The files that appear in each task's folder: an object that maps their paths to blobs, or the blob of a JSON manifest.",
+        ),
         with_default(
             "workdir",
             Type::Boolean,
@@ -192,7 +200,7 @@ pub fn describe() -> Kind {
     fields.extend(TaskOptions::fields());
     Kind {
         name: "command",
-        summary: "Runs your own program in a sandbox, once for each combination of parameters. The CLI and the Python client build this spec and upload the files.",
+        summary: "Runs your own program in a sandbox, once for each combination of parameters.",
         fields,
         variants: vec![],
         example: json!({"argv": ["echo", "{rate}"], "each": [{"name": "rate", "values": ["0.01", "0.05"]}]}),

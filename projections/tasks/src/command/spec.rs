@@ -53,6 +53,7 @@ pub struct Spec {
     pub python: Option<String>,
     pub speculate: bool,
     pub unnumbered: bool,
+    #[serde(deserialize_with = "forge_spec::fields::integer::deserialize")]
     pub seed: u64,
     #[serde(flatten)]
     pub options: TaskOptions,

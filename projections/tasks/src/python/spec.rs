@@ -49,6 +49,7 @@ pub struct Spec {
     /// See [`command::variables`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub env_values: Option<Digest>,
+    #[serde(deserialize_with = "forge_spec::fields::integer::deserialize")]
     pub seed: u64,
     /// How the tasks run. The time limit applies to each call.
     #[serde(flatten)]

@@ -24,7 +24,7 @@ fn list<'v>(value: &'v mut Value, field: &str) -> impl Iterator<Item = &'v mut V
 
 /// Adds constraints to the schemas of an operation's parameters.
 pub fn describe_parameters(path: &str, operation: &mut Value) {
-    for parameter in list(operation, "parameters") {
+    for parameter in list(operation, "parameters").filter(|parameter| parameter.get("$ref").is_none()) {
         let name = parameter["name"].as_str().unwrap_or_default().to_owned();
         let values = match parameter["in"].as_str() {
             Some("path") => path_values(path, &name),
@@ -110,7 +110,8 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("page_token", _) if path.ends_with("/values") => json!({"pattern": "^[0-9a-f]{48}$"}),
         ("page_token", _) if path.ends_with("/statements") => json!({"pattern": "^[0-9a-f]{64}$"}),
         ("page_token", _) => json!({"pattern": "^[0-9a-f]{32}$"}),
-        ("consistency", _) => json!({"enum": ["linearizable", "lease", "local"]}),
+        ("tasks", _) => json!({"pattern": "^[0-9]{1,9}(-[0-9]{1,9})?$"}),
+        ("after", _) => json!({"pattern": "^(now|[0-9]{1,19})$"}),
         ("until", _) => json!({"enum": ["terminal"]}),
         ("role", _) => json!({"enum": ["leader"]}),
         ("wait", _) => json!({"pattern": "^[0-9]{1,11}(ms|s|m|h|d)?$"}),
@@ -138,7 +139,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
             json!({"anyOf": [{"format": "date"}, {"format": "date-time"}]})
         }
         ("from" | "to", _) if path.ends_with("/export") => numbers(1, u64::MAX),
-        ("from" | "to" | "after" | "since", _) => numbers(0, u64::MAX),
+        ("from" | "to" | "since", _) => numbers(0, u64::MAX),
         _ => return None,
     })
 }

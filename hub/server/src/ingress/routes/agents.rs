@@ -84,6 +84,8 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns an agent.
+///
+/// A member of a project sees the agents that may run its tasks, with fewer details than their provider or an operator.
 #[utoipa::path(get, path = "/v1/agents/{id}", operation_id = "getAgent", tag = "agents", params(("id" = String, Path)),
     responses((status = 200, body = Agent)), security(("key" = ["list-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -210,6 +212,8 @@ pub async fn quarantine(request: ApiRequest, Path(id): Path<String>, body: Body)
 }
 
 /// Releases an agent from quarantine and puts it on probation.
+///
+/// The agent gets work again, and its results are checked as often as those of a new agent.
 #[utoipa::path(post, path = "/v1/agents/{id}/release", operation_id = "releaseAgent", tag = "agents",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
     security(("key" = ["control-trust"])))]
@@ -231,6 +235,9 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 }
 
 /// Releases or refunds an agent's earnings that are under review.
+///
+/// An agent's earnings from a project come under review when other agents outvote it there. The amount in `refund` goes
+/// back to the project, and the provider keeps the rest.
 #[utoipa::path(post, path = "/v1/agents/{id}/settle", operation_id = "settleReview", tag = "agents",
     params(("id" = String, Path)), request_body = SettlementRequest, responses((status = 200, body = Agent)),
     security(("key" = ["operate-cluster"])))]

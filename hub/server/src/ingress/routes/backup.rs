@@ -42,6 +42,7 @@ where
 ///
 /// The backup lists the blobs and archive segments that belong to it. Use `forge backup create`, which fetches those too.
 #[utoipa::path(get, path = "/v1/backup", operation_id = "getBackup", tag = "cluster",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("consistency" = Option<String>, Query, description = "Use `local` to back up this node's copy even if there is no leader")),
     responses((status = 200, description = "The backup's files", content_type = "application/octet-stream")),
     security(("key" = ["operate-cluster"])))]
@@ -57,6 +58,7 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
 
 /// Downloads a blob of any project, or an archive segment, that a backup lists.
 #[utoipa::path(get, path = "/v1/backup/objects/{digest}", operation_id = "getBackupObject", tag = "cluster",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("digest" = String, Path), ("Range" = Option<String>, Header), ("consistency" = Option<String>, Query, description = "As for the backup")),
     responses((status = 200, description = "The object's contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),

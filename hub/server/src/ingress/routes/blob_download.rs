@@ -29,7 +29,8 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
 ///
 /// `Content-Disposition` and `Content-Type` have the file's name and media type, if it has them.
 #[utoipa::path(get, path = "/v1/blobs/{digest}", operation_id = "getBlob", tag = "blobs",
-    params(("digest" = String, Path), ("Range" = Option<String>, Header), ("Forge-Direct" = Option<String>, Header)),
+    extensions(("x-request-kind" = json!("blob"))),
+    params(("digest" = String, Path), ("Range" = Option<String>, Header)),
     responses((status = 200, description = "The blob's contents", content(("application/octet-stream"), ("*/*"))),
         (status = 206, description = "The requested range", content(("application/octet-stream"), ("*/*"))),
         (status = 304, description = "Not modified"),
@@ -169,6 +170,7 @@ async fn body_of(
 /// The body has 32 bytes for each block of 256 KiB: the BLAKE3 chaining value of its subtree. It is empty for a blob of
 /// at most one block, which is verified by its digest.
 #[utoipa::path(get, path = "/v1/blobs/{digest}/blocks", operation_id = "getBlobBlockHashes", tag = "blobs",
+    extensions(("x-request-kind" = json!("blob"))),
     params(("digest" = String, Path)),
     responses((status = 200, description = "The hashes of the blob's blocks", content_type = "application/octet-stream")),
     security(("key" = ["use-blobs"])))]

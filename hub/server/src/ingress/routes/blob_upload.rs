@@ -1,6 +1,6 @@
 //! Blob uploads: hashed as they arrive, resumable, and written only within the quota.
 
-use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
+use crate::ingress::blob_request::{BlobRequest, HOW_TO_UPLOAD, UPLOAD_OFFSET, blob_error, digest_in};
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::upload_queues::{Slot, Uploader};
@@ -34,6 +34,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// To use several connections, send up to 8 consecutive parts to one node with `Forge-Part`, and then an empty request
 /// with `Forge-Join`. Each part has its own `Upload-Offset`.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
+    extensions(("x-request-kind" = json!("blob"))),
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
         ("private" = Option<bool>, Query, description = "Let only you download the blob, or name it in the `objects` of a Python job. Colleagues still see its digest, so include random bytes. It stops being private if anyone uploads the same contents without this. Implies `Forge-Implicit`"),
         ("Forge-Part" = Option<u64>, Header, description = "The number of this part, from 0"),
@@ -50,7 +51,8 @@ pub async fn put(
     Path(digest): Path<String>,
     body: Body,
 ) -> ApiResult {
-    let digest = digest_in(&digest)?;
+    let digest = digest_in(&digest).map_err(|problem| problem.with_fix(HOW_TO_UPLOAD))?;
+    request.reject_form()?;
     let offset = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
     let blob_bytes = number_in(&request, SIZE_HEADER, 0..BLOB_BYTES_MAX + 1)?;
     let part = number_in(&request, PART_HEADER, 0..PARTS_MAX)?.map(|number| Part { number, blob_bytes });
@@ -128,14 +130,20 @@ fn number_in(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> 
 
 /// Uploads a blob and returns its digest.
 ///
-/// This kind of upload cannot be resumed. `Content-Disposition` and `Content-Type` set the file's name and media type.
+/// Send the file's contents as the whole body, and not as a form. With curl, use `-X POST -T FILE`, because `-d @FILE`
+/// removes line breaks. A job then names the file by its digest.
+///
+/// `Content-Disposition` and `Content-Type` set the file's name and media type. This kind of upload cannot be resumed,
+/// so use `PUT /v1/blobs/{digest}` for large files.
 #[utoipa::path(post, path = "/v1/blobs", operation_id = "createBlob", tag = "blobs",
+    extensions(("x-request-kind" = json!("blob"))),
     params(("Content-Disposition" = Option<String>, Header),
         ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob)),
     security(("key" = ["use-blobs"])))]
 pub async fn create(State(rest): State<RestState>, request: BlobRequest, body: Body) -> ApiResult {
+    request.reject_form()?;
     let partial = request.partial(Digest(request.hub.clock().random()), None);
     let slot = wait_for_slot(&rest, &request).await?;
     Upload::admit(request, None, partial, 0)?.run(body, slot).await

@@ -18,6 +18,9 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Lists the project's uploads and the outputs of its jobs, newest first.
+///
+/// Each blob comes with its size and, if it has one, its file name. The outputs of tasks are listed with their tasks
+/// instead.
 #[utoipa::path(get, path = "/v1/blobs", operation_id = "listBlobs", tag = "blobs",
     params(("job" = Option<String>, Query, description = "Only blobs that this job holds"),
         ("unused" = Option<bool>, Query, description = "Only blobs that no job holds, or with `false` only the others"),
@@ -89,6 +92,9 @@ pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 }
 
 /// Returns which of the given blobs the project does not have.
+///
+/// Use it to upload only the files that are new. With `claim`, the others are kept for your next job, even if the jobs
+/// that use them now are deleted meanwhile.
 #[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "findMissingBlobs", tag = "blobs", request_body = ExistsRequest,
     responses((status = 200, body = MissingBlobs)), security(("key" = ["use-blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
@@ -124,6 +130,9 @@ async fn pin_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) ->
 }
 
 /// Creates a signed URL for one operation on one blob.
+///
+/// Whoever has the URL can download or upload that blob until the URL expires, without an API key. Use it for a link in
+/// a web page, or to let another service deliver a file.
 #[utoipa::path(post, path = "/v1/blobs/sign", operation_id = "signBlob", tag = "blobs", request_body = SignRequest,
     responses((status = 200, body = SignedUrl)), security(("key" = ["use-blobs"])))]
 pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {

@@ -36,6 +36,9 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(400);
 const SYNC_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the status of the cluster as seen by this node.
+///
+/// It names the leader, gives the state of each node, and says how many more may fail. To ask a node that has no
+/// leader, add `consistency=local`.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "Use `local` to get a response even if there is no leader")),
     responses((status = 200, body = Cluster)), security(("key" = ["observe-cluster"])))]
@@ -225,6 +228,8 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Lists the join tokens with which a node can still join, without their secrets.
+///
+/// A token leaves this list when a node has used it, when it expires, and when it is revoked.
 #[utoipa::path(get, path = "/v1/cluster/tokens", operation_id = "listJoinTokens", tag = "cluster", params(PageParams),
     responses((status = 200, body = Page<JoinToken>)), security(("key" = ["operate-cluster"])))]
 pub async fn list_tokens(request: ApiRequest) -> ApiResult {
@@ -241,6 +246,8 @@ pub async fn list_tokens(request: ApiRequest) -> ApiResult {
 }
 
 /// Revokes a join token that has not been used.
+///
+/// No node can join with the token afterwards. To get rid of a node that has joined, remove that node.
 #[utoipa::path(delete, path = "/v1/cluster/tokens/{id}", operation_id = "revokeJoinToken", tag = "cluster",
     params(("id" = String, Path)), responses((status = 200, body = JoinToken)), security(("key" = ["operate-cluster"])))]
 pub async fn revoke_token(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -303,6 +310,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// pass, writes pause, and the nodes restart with that program. With a `target`, they wait to be replaced instead. The
 /// request can safely be repeated.
 #[utoipa::path(post, path = "/v1/cluster/upgrade", operation_id = "upgradeCluster", tag = "cluster",
+    extensions(("x-request-kind" = json!("transfer"))),
     request_body = UpgradeRequest, responses((status = 200, body = Upgrade)),
     security(("key" = ["operate-cluster"])))]
 pub async fn start_upgrade(request: ApiRequest, body: Body) -> ApiResult {
@@ -317,6 +325,9 @@ pub async fn start_upgrade(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Transfers leadership to another node.
+///
+/// Use it before you stop the leader's machine. Writes pause for a moment, and the response comes once the other node
+/// leads.
 #[utoipa::path(post, path = "/v1/cluster/leader/transfer", operation_id = "transferLeader", tag = "cluster",
     request_body = TransferRequest, responses((status = 200, body = Leadership)),
     security(("key" = ["operate-cluster"])))]

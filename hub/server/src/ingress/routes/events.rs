@@ -8,24 +8,26 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::history::{PAGE_EVENTS_MAX, Scan, history_problem};
 use axum::http::{HeaderValue, StatusCode};
-use axum::response::sse::{KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
 use forge_api::event::LogEntry;
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::{EventIndex, JobId, Permission};
-use std::time::Duration;
 
-const HEARTBEAT: Duration = Duration::from_secs(15);
+/// The value of `after` that stands for the latest event.
+const NOW: &str = "now";
 
 /// Lists or streams the project's events, or those of the whole cluster with `audit:read`.
 ///
 /// A provider key gets the events about its own agents, enrolment tokens and payouts. With
-/// `Accept: text/event-stream`, past events are followed by new ones as they occur.
+/// `Accept: text/event-stream`, past events are followed by new ones as they occur, and `after=now` leaves out the past
+/// ones. After a `bye` event or a dropped connection, reconnect to any node with `Last-Event-ID`.
+///
+/// To follow only the state and the progress of one job, `GET /v1/jobs/{id}/watch` is simpler.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
     params(("subject" = Option<String>, Query, description = "Only the events of the job or other object with this ID"),
         ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
-        ("after" = Option<u64>, Query, description = "Only events after this log index"),
+        ("after" = Option<String>, Query, description = "Only events after this log index. With `now`, only those that have yet to happen"),
+        ("Last-Event-ID" = Option<String>, Header, description = "Resume a stream after the event with this `id`. It takes precedence over `after`"),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "text/event-stream")))),
@@ -68,13 +70,13 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         if view.is_past() {
             return Err(Problem::bad_parameter("at", "not supported for streams; use `after`, or request JSON").into());
         }
-        return follow(&request, filter, start, until_terminal);
+        return follow(&request, &view, filter, start, until_terminal);
     }
     // Pin the view, so that one state, the one at `as_of_index`, decides which events on this page the caller may see.
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
     let paging = PageRequest::parse(&request, &filters, Direction::Ascending)?;
-    let (after, skipped_upto) = first_after(&request, after(&request)?, start)?;
+    let (after, skipped_upto) = first_after(&request, after(&request, &view)?, start)?;
     let as_of_index = view.index();
     // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
     // segment, so the index may not let it skip any.
@@ -121,22 +123,28 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
 }
 
 /// Responds with a stream of server-sent events, from where the client left off or else after `start`.
-fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {
+fn follow(
+    request: &ApiRequest,
+    view: &View,
+    filter: EventFilter,
+    start: EventIndex,
+    until_terminal: bool,
+) -> ApiResult {
     // A reconnecting client repeats its original URL, so `Last-Event-ID` takes precedence over `after`.
     let resumed = request.headers.get("last-event-id").and_then(|v| v.to_str().ok());
     let resumed = resumed.map(str::parse::<u64>).transpose();
     let resumed = resumed.map_err(|_| Problem::bad_parameter("Last-Event-ID", "expected a log index"))?.map(EventIndex);
-    let requested = if resumed.is_some() { resumed } else { after(request)? };
+    let requested = if resumed.is_some() { resumed } else { after(request, view)? };
     let after = match horizon::upgrade(request.hub().log().as_ref()) {
         // An upgrade makes every client reconnect, so the stream reports a gap instead of failing.
         Some(_) => requested.unwrap_or(start).max(start),
         None => first_after(request, requested, start)?.0,
     };
-    let follow = EventStream::new(request, filter, after, until_terminal)?;
-    let stream = Sse::new(follow.frames()).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive"));
-    let mut response: Response = stream.into_response();
-    // Keep proxies such as nginx from buffering the stream.
-    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    let mut follow = EventStream::new(request, filter, after, until_terminal)?;
+    if request.parameter("after") == Some(NOW) {
+        follow.announce_position();
+    }
+    let response = response::server_sent_events(follow.frames());
     Ok(response::with_upgrade_warning(response, request.hub(), after))
 }
 
@@ -161,6 +169,10 @@ fn first_after(
     }
 }
 
-fn after(request: &ApiRequest) -> Result<Option<EventIndex>, ApiError> {
-    Ok(request.parse_parameter("after", str::parse::<u64>)?.map(EventIndex))
+/// Parses the `after` parameter.
+fn after(request: &ApiRequest, view: &View) -> Result<Option<EventIndex>, ApiError> {
+    request.parse_parameter("after", |text| match text {
+        NOW => Ok(view.index()),
+        _ => text.parse().map(EventIndex).map_err(|_| "expected a log index, or `now`"),
+    })
 }

@@ -23,7 +23,7 @@ const PROPOSALS_MAX: usize = 50;
 /// Cancels the active jobs of a group.
 ///
 /// One request cancels up to 1,000 jobs, so repeat it until it is `complete`. Later jobs can still join the group.
-#[utoipa::path(post, path = "/v1/groups/{id}/cancel", operation_id = "cancelGroup", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(post, path = "/v1/groups/{id}/cancel", operation_id = "cancelGroup", tag = "groups", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = GroupChange)), security(("key" = ["change-jobs"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let reason = requests::reason(&request.json_body_or_empty(body).await?)?;
@@ -40,7 +40,9 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 ///
 /// One request deletes up to 1,000 jobs, so repeat it until it is `complete`. Fails with `invalid_transition`, and deletes
 /// nothing, while one of them is active or another job depends on it.
-#[utoipa::path(delete, path = "/v1/groups/{id}", operation_id = "deleteGroup", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(delete, path = "/v1/groups/{id}", operation_id = "deleteGroup", tag = "groups",
+    extensions(("x-request-kind" = json!("long"))),
+    params(("id" = String, Path)),
     responses((status = 200, body = GroupChange)), security(("key" = ["change-jobs"])))]
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = request.project()?;

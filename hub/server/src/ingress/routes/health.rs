@@ -17,7 +17,11 @@ use forge_projections::RULES_VERSION;
 use std::collections::BTreeMap;
 
 /// Reports that the process is alive.
-#[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "health", responses((status = 200, description = "The process is alive", body = Health)), security(()))]
+///
+/// Use it as a liveness probe. It needs no API key, and succeeds even if the cluster has no leader.
+#[utoipa::path(get, path = "/livez", operation_id = "livez", tag = "cluster",
+    extensions(("x-request-kind" = json!("probe"))),
+    responses((status = 200, description = "The process is alive", body = Health)), security(()))]
 pub async fn livez() -> Response {
     response::json(StatusCode::OK, &Health { ok: true, checks: BTreeMap::new(), rules: None })
 }
@@ -29,7 +33,8 @@ pub async fn livez() -> Response {
 ///
 /// Use it without `role` to choose nodes for requests. With `role=voter`, it tells a rolling restart that the next node
 /// may be stopped.
-#[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "health",
+#[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "cluster",
+    extensions(("x-request-kind" = json!("probe"))),
     params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),
         ("role" = Option<String>, Query, description = "`leader` reports ready only on the leader, and `voter` only on a node that votes and has every file")),
     responses((status = 200, description = "The node is ready", body = Health), (status = 503, description = "The node is not ready", body = Health)), security(()))]
@@ -66,7 +71,9 @@ pub async fn readyz(State(rest): State<RestState>, parts: Parts) -> ApiResult {
 }
 
 /// Returns this node's metrics. Job, agent and credit metrics require an API key.
-#[utoipa::path(get, path = "/metrics", operation_id = "metrics", tag = "health",
+///
+/// The format is OpenMetrics, which Prometheus scrapes. Each node has its own figures, so scrape all of them.
+#[utoipa::path(get, path = "/metrics", operation_id = "metrics", tag = "cluster",
     responses((status = 200, description = "Metrics in the OpenMetrics text format", body = String, content_type = "application/openmetrics-text")),
     security((), ("key" = ["observe-cluster"])))]
 pub async fn metrics(State(rest): State<RestState>, mut parts: Parts) -> ApiResult {
@@ -98,7 +105,9 @@ fn connectivity(rest: &RestState) -> Connectivity {
 }
 
 /// Returns the node's release, cluster format and rules version.
-#[utoipa::path(get, path = "/version", operation_id = "version", tag = "health", responses((status = 200, body = Version)), security(()))]
+///
+/// It needs no API key. During an upgrade, the nodes of one cluster may give different answers.
+#[utoipa::path(get, path = "/version", operation_id = "version", tag = "cluster", responses((status = 200, body = Version)), security(()))]
 pub async fn version(State(rest): State<RestState>) -> Response {
     let hub = &rest.hub;
     let version = Version {

@@ -43,6 +43,8 @@ pub async fn pause(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 }
 
 /// Resumes a paused job.
+///
+/// Its remaining work returns to the queue. A job that is not paused stays as it is.
 #[utoipa::path(post, path = "/v1/jobs/{id}/resume", operation_id = "resumeJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -50,7 +52,9 @@ pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 }
 
 /// Closes an open job, which then ends with its last task.
-#[utoipa::path(post, path = "/v1/jobs/{id}/close", operation_id = "closeJob", tag = "jobs", params(("id" = String, Path)),
+///
+/// No more tasks can be added afterwards. Those that have been added still run.
+#[utoipa::path(post, path = "/v1/jobs/{id}/close", operation_id = "closeJob", tag = "tasks", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
@@ -63,7 +67,7 @@ pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 /// Restarts the idle timeout of a job that is open for more tasks.
 ///
 /// Fails with `invalid_transition` once the job has been closed.
-#[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "tasks", params(("id" = String, Path)),
     responses((status = 204, description = "The job is still open")), security(("key" = ["add-tasks"])))]
 pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.wait_for_consistency().await?;
@@ -137,6 +141,9 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 }
 
 /// Cancels a job and waits for it to stop.
+///
+/// Running tasks get SIGTERM and a short grace period. Work that has been done is still charged, and the outputs of the
+/// tasks that have finished can still be downloaded.
 #[utoipa::path(post, path = "/v1/jobs/{id}/cancel", operation_id = "cancelJob", tag = "jobs", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {

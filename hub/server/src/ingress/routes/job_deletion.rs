@@ -18,7 +18,9 @@ pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(SIGNATURE_WAIT.0 + 5000
 ///
 /// An output stays if it was also uploaded, or while another job holds it. The job's inputs and its ledger entries are
 /// kept. Fails with `invalid_transition` while the job is unfinished.
-#[utoipa::path(delete, path = "/v1/jobs/{id}", operation_id = "deleteJob", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(delete, path = "/v1/jobs/{id}", operation_id = "deleteJob", tag = "jobs",
+    extensions(("x-request-kind" = json!("long"))),
+    params(("id" = String, Path)),
     responses((status = 204, description = "The job was deleted")), security(("key" = ["change-jobs"])))]
 pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.wait_for_consistency().await?;

@@ -29,6 +29,10 @@ fn missing(id: &str) -> Problem {
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let WantedKey { mut fact, project, user } = requests::key(&body)?;
+    let names_owner = project.is_some() || user.is_some() || fact.provider.is_some();
+    if !names_owner {
+        check_cluster_key(&request, &fact)?;
+    }
     let view = request.wait_for_consistency().await?;
     let project = project.map(|text| request.hub().read(|world| request.access.project(world, &text)));
     fact.project = project.transpose().map_err(|problem| ApiError::from(problem).at_field("project"))?;
@@ -43,6 +47,21 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
         fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
     }
     issue(&request, &body, fact).await
+}
+
+/// Checks a request that names no owner, and so asks for a cluster key. It has more often just left the owner out.
+fn check_cluster_key(request: &ApiRequest, key: &KeyCreated) -> Result<(), Problem> {
+    let problem = if !request.may(Permission::OperateCluster) {
+        Problem::new(
+            Code::Forbidden,
+            "a key without a project or a user is a cluster key, which only an operator can create",
+        )
+    } else if key.scopes.is_empty() {
+        Problem::new(Code::InvalidRequest, "a key without a project or a user is a cluster key, which needs `scopes`")
+    } else {
+        return Ok(());
+    };
+    Err(problem.with_fix(r#"add `"user": "self"` for a key of your own, or `"project": "NAME"` for a new user's"#))
 }
 
 /// Invites a user to the project.
@@ -120,6 +139,8 @@ fn manages(request: &ApiRequest, key: &KeyRecord) -> bool {
 }
 
 /// Lists API keys and invitations: a member's own, or for an administrator those of the project.
+///
+/// Secrets are never listed. Revoked and expired keys are told apart by their `state`.
 #[utoipa::path(get, path = "/v1/keys", operation_id = "listKeys", tag = "keys",
     params(("project" = Option<String>, Query), ("label" = Option<String>, Query),
         ("state" = Option<String>, Query, description = "Comma-separated states"),
@@ -146,6 +167,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns an API key, without its secret. Any key can read itself.
+///
+/// It names the key's project, user and scopes. A key's ID, such as `k9`, is the part after its second underscore.
 #[utoipa::path(get, path = "/v1/keys/{id}", operation_id = "getKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

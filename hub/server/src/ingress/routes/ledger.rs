@@ -11,6 +11,9 @@ use forge_projections::World;
 use forge_projections::ledger::Account;
 
 /// Lists accounts with a non-zero balance.
+///
+/// A project's `available` account has the credits that it can still spend. Each active job has an account of its own,
+/// with the credits that are reserved for it.
 #[utoipa::path(get, path = "/v1/ledger/accounts", operation_id = "listAccounts", tag = "ledger",
     params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`"), PageParams), responses((status = 200, body = Page<AccountBalance>)),
     security(("key" = ["read-ledger"])))]

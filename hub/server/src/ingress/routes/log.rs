@@ -25,6 +25,9 @@ use std::sync::Arc;
 const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Lists log entries with their hash chain digests.
+///
+/// The log has the events of all projects. Each entry comes with the hash chain's digests before and after its batch.
+/// To verify the log, export it instead.
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), PageParams),
     responses((status = 200, body = Page<LogEntry>)), security(("key" = ["read-log"])))]
@@ -99,6 +102,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
 /// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state at that point.
 /// It also has a snapshot at each upgrade. NDJSON covers only the events since the last upgrade.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
+    extensions(("x-request-kind" = json!("long"))),
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
         ("format" = Option<String>, Query, description = "Default: `forge`, the binary archive format")),
     responses((status = 200, description = "A binary archive, or one JSON line per event",

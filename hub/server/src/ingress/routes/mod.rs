@@ -2,6 +2,7 @@
 
 mod activity;
 mod agents;
+mod archive;
 mod backup;
 pub(super) mod blob_download;
 mod blob_upload;
@@ -44,6 +45,7 @@ mod users;
 mod verification;
 mod worker_groups;
 
+use crate::ingress::description;
 use crate::ingress::state::RestState;
 use forge_api::problem::ProblemBody;
 use serde_json::Value;
@@ -53,16 +55,13 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-/// The OpenAPI description. `hub/interfaces/openapi.json` is its checked-in copy.
+/// The OpenAPI description, including the internal operations. `hub/interfaces/openapi.json` is its checked-in copy.
 pub fn openapi() -> Value {
-    docs::description(&routes().split_for_parts().1)
+    description::complete(&routes().split_for_parts().1)
 }
 
 pub(super) fn routes() -> OpenApiRouter<RestState> {
-    let info = InfoBuilder::new().title("Forge Hub").version("1").description(Some(
-        "Submit and monitor jobs, manage agents and projects, and audit the event log. \
-         Anything marked `x-stability: unstable` may change in any release.",
-    ));
+    let info = InfoBuilder::new().title("Forge Hub").version("1");
     let mut description = OpenApiBuilder::new().info(info.build()).build();
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some("An API key: `fk_…`"));
     let components = description.components.get_or_insert_with(Default::default);
@@ -86,7 +85,9 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(job_changes::resume))
         .routes(routes!(job_changes::retry))
         .routes(routes!(tasks::disputes::list))
+        .routes(routes!(jobs::watch))
         .routes(routes!(result::show))
+        .routes(routes!(archive::download))
         .routes(routes!(receipts::of_job))
         .routes(routes!(convergence::show))
         .routes(routes!(events::all))

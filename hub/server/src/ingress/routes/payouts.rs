@@ -15,7 +15,10 @@ use forge_event::{Event, PayoutConfirmed, PayoutReturned, ProviderId, TransferId
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 
 /// Requests a payout of a provider's earnings.
-#[utoipa::path(post, path = "/v1/providers/{id}/payouts", operation_id = "requestPayout", tag = "agents",
+///
+/// The amount may be at most the provider's `payable` credits, and a provider can have one pending payout at a time. An
+/// operator then confirms or returns it.
+#[utoipa::path(post, path = "/v1/providers/{id}/payouts", operation_id = "requestPayout", tag = "providers",
     params(("id" = String, Path)), request_body = PayoutRequest, responses((status = 201, body = Payout)),
     security(("key" = ["manage-agents"])))]
 pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -28,7 +31,10 @@ pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 }
 
 /// Lists payouts, newest first.
-#[utoipa::path(get, path = "/v1/payouts", operation_id = "listPayouts", tag = "agents",
+///
+/// A payout is `pending` from the provider's request until an operator confirms or returns it. A provider's key sees
+/// only its own.
+#[utoipa::path(get, path = "/v1/payouts", operation_id = "listPayouts", tag = "providers",
     params(("provider" = Option<String>, Query), ("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
     responses((status = 200, body = Page<Payout>)), security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
@@ -51,7 +57,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Confirms that a payout has been paid.
-#[utoipa::path(post, path = "/v1/payouts/{id}/confirm", operation_id = "confirmPayout", tag = "agents",
+///
+/// The hub moves no money. Pay the provider by your own means, and then record that here, with a `reference` such as
+/// the number of the bank transfer.
+#[utoipa::path(post, path = "/v1/payouts/{id}/confirm", operation_id = "confirmPayout", tag = "providers",
     params(("id" = String, Path)), request_body = ConfirmRequest, responses((status = 200, body = Payout)),
     security(("key" = ["operate-cluster"])))]
 pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -61,7 +70,9 @@ pub async fn confirm(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 }
 
 /// Rejects a payout. The provider keeps the credits and can request them again.
-#[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "agents",
+///
+/// Only a pending payout can be returned. The provider can read the `reason`.
+#[utoipa::path(post, path = "/v1/payouts/{id}/return", operation_id = "returnPayout", tag = "providers",
     params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Payout)),
     security(("key" = ["operate-cluster"])))]
 pub async fn reject(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {

@@ -13,6 +13,9 @@ fn table(world: &World) -> Result<&PricesChanged, Problem> {
 }
 
 /// Returns the prices for new jobs.
+///
+/// A job keeps the prices that applied when it was submitted. To find out what a certain job would cost, use `POST
+/// /v1/plans`.
 #[utoipa::path(get, path = "/v1/prices", operation_id = "getPrices", tag = "ledger",
     responses((status = 200, body = Prices)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {

@@ -17,6 +17,8 @@ fn retention_of(world: &World, id: ProjectId) -> Result<ProjectRetention, Proble
 }
 
 /// Returns how long a project's finished jobs and unused uploads are kept.
+///
+/// A project may have a period of its own, and otherwise that of the cluster applies.
 #[utoipa::path(get, path = "/v1/projects/{id}/retention", operation_id = "getProjectRetention", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), responses((status = 200, body = ProjectRetention)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

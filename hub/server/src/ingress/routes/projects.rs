@@ -22,6 +22,8 @@ pub(super) fn visible_project(request: &ApiRequest, id: &str) -> Result<ProjectI
 }
 
 /// Creates a project.
+///
+/// A new project has no credits and no keys. Issue credits to it, and then create a key for it or invite a user.
 #[utoipa::path(post, path = "/v1/projects", operation_id = "createProject", tag = "projects", request_body = ProjectRequest,
     responses((status = 201, body = Project)), security(("key" = ["operate-cluster"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
@@ -35,6 +37,8 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Lists the projects visible to the API key.
+///
+/// An operator's key sees all projects, and any other key only its own.
 #[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = ["read-project"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
@@ -56,6 +60,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns a project.
+///
+/// It includes the project's available credits, and the providers whose agents may run its commands.
 #[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = Project)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -98,6 +104,8 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns a project's quota and usage.
+///
+/// The response has an `ETag`, with which you can replace the quota without overwriting someone else's change.
 #[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = api::Quota)), security(("key" = ["read-project"])))]
 pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -119,8 +127,10 @@ fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Pr
 }
 
 /// Replaces a project's quota. Send `If-Match` to guard against concurrent changes.
+///
+/// The body is the whole quota, so a limit that it omits returns to its default.
 #[utoipa::path(put, path = "/v1/projects/{id}/quota", operation_id = "setQuota", tag = "projects",
-    params(("id" = String, Path, description = "Project ID or name"), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
+    params(("id" = String, Path, description = "Project ID or name")), request_body = QuotaRequest,
     responses((status = 200, body = api::Quota)), security(("key" = ["operate-cluster"])))]
 pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let project_id = visible_project(&request, &id)?;
@@ -141,6 +151,9 @@ pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) 
 }
 
 /// Issues credits to a project.
+///
+/// The credits are added to the project's available ones. Send an `Idempotency-Key`, so that a retry cannot issue them
+/// twice.
 #[utoipa::path(post, path = "/v1/projects/{id}/credits", operation_id = "issueCredits", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = CreditsRequest, responses((status = 201, body = Transfer)),
     security(("key" = ["operate-cluster"])))]

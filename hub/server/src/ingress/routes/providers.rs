@@ -13,7 +13,10 @@ use forge_api::requests::{self, ProviderRequest};
 use forge_event::{Credits, ProviderId};
 
 /// Creates a provider.
-#[utoipa::path(post, path = "/v1/providers", operation_id = "createProvider", tag = "agents", request_body = ProviderRequest,
+///
+/// A provider is whoever owns some agents and is paid for their work. Create an enrolment token for it next, with which
+/// its agents can join.
+#[utoipa::path(post, path = "/v1/providers", operation_id = "createProvider", tag = "providers", request_body = ProviderRequest,
     responses((status = 201, body = Provider)), security(("key" = ["control-trust"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
@@ -34,7 +37,9 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 }
 
 /// Lists providers.
-#[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "agents",
+///
+/// Each comes with its earnings. A provider's key sees only its own provider.
+#[utoipa::path(get, path = "/v1/providers", operation_id = "listProviders", tag = "providers",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Provider>)),
     security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
@@ -54,7 +59,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns a provider and its earnings.
-#[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "agents", params(("id" = String, Path)),
+///
+/// `held` credits have been earned but cannot be paid out yet, and `payable` ones can.
+#[utoipa::path(get, path = "/v1/providers/{id}", operation_id = "getProvider", tag = "providers", params(("id" = String, Path)),
     responses((status = 200, body = Provider)), security(("key" = ["inspect-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("provider {id}"));

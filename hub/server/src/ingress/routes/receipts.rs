@@ -12,6 +12,9 @@ use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 
 /// Returns the signed receipt of a finished job.
+///
+/// A receipt states what was asked, what came out and what it cost, and the cluster signs it. Anyone who has the
+/// cluster's certificate can check it offline. It is a DSSE envelope, whose `payload` is JSON in Base64.
 #[utoipa::path(get, path = "/v1/jobs/{id}/receipt", operation_id = "getJobReceipt", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Envelope)), security(("key" = ["read-jobs"])))]
 pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -21,7 +24,9 @@ pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns a signed receipt for a provider's current balance.
-#[utoipa::path(get, path = "/v1/providers/{id}/receipt", operation_id = "getProviderReceipt", tag = "agents",
+///
+/// The provider can keep it as proof of what the cluster owes. It is a DSSE envelope, like a job's receipt.
+#[utoipa::path(get, path = "/v1/providers/{id}/receipt", operation_id = "getProviderReceipt", tag = "providers",
     params(("id" = String, Path)), responses((status = 200, body = Envelope)), security(("key" = ["inspect-agents"])))]
 pub async fn of_provider(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let provider = request.access.provider(&id)?;

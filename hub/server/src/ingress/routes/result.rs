@@ -9,6 +9,12 @@ use axum::http::{StatusCode, header};
 use forge_projections::jobs::JobResult;
 
 /// Returns the result document of a successful job.
+///
+/// Its `kind` selects its other fields. Large outputs, such as matrices and videos, are blobs that the document names
+/// by their digests. For a command, it has only the number of tasks and a digest of their outputs, so list the tasks or
+/// download the archive.
+///
+/// Fails with `not_finished` while the job is active, and with `no_result` if the job has failed or was cancelled.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",
     params(("id" = String, Path)),
     responses((status = 200, description = "The canonical result document", content_type = "application/json"),

@@ -12,6 +12,9 @@ use forge_api::shard::{Shard, ShardState};
 use forge_event::EventIndex;
 
 /// Lists the shards of a job that have been planned so far.
+///
+/// A shard is the unit of work that one agent runs. For a command, each shard is one task, and the list of tasks has
+/// more about them.
 #[utoipa::path(get, path = "/v1/jobs/{id}/shards", operation_id = "listShards", tag = "jobs",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("begun" = Option<bool>, Query, description = "Only shards with at least one attempt"), PageParams),
@@ -30,6 +33,8 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns a shard or task with all its attempts.
+///
+/// Each attempt says which agent ran it, when, and how it ended. Use it to find out why a task was run more than once.
 #[utoipa::path(get, path = "/v1/shards/{id}", operation_id = "getShard", tag = "jobs", params(("id" = String, Path)),
     responses((status = 200, body = Shard)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

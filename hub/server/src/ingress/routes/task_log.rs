@@ -12,7 +12,7 @@ use forge_api::task_log::{LogChunk, LogStream};
 /// To follow the output, repeat the request with the response's `attempt` and with `next_offset` as the `offset`, until
 /// it is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. By default, this is the log of the
 /// task's current or last attempt.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/log", operation_id = "getTaskLog", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/log", operation_id = "getTaskLog", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("stream" = Option<String>, Query, description = "`stdout` (the default) or `stderr`"),
         ("offset" = Option<u64>, Query, description = "How many of the bytes that the program wrote to skip. Default: 0"),

@@ -80,6 +80,9 @@ fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
 }
 
 /// Lists the users of a project.
+///
+/// A user is a person or a service with a name in one project. All of a user's keys share the same jobs and the same
+/// fair share.
 #[utoipa::path(get, path = "/v1/users", operation_id = "listUsers", tag = "users",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
     responses((status = 200, body = Page<User>)), security(("key" = ["list-users"])))]
@@ -98,6 +101,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 }
 
 /// Returns a user.
+///
+/// Use the ID `self` for the user of your own key.
 #[utoipa::path(get, path = "/v1/users/{id}", operation_id = "getUser", tag = "users",
     params(("id" = String, Path, description = "User ID or name, or `self`")),
     responses((status = 200, body = User)), security(("key" = ["read-project"])))]

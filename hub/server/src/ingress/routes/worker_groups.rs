@@ -13,7 +13,7 @@ use forge_protocol::message::WorkerGroup;
 ///
 /// This affects only the workers of calls that the same API key has submitted. A worker exits as Python normally does,
 /// and is killed if that takes more than 5 s. Running calls continue, and later calls start new workers.
-#[utoipa::path(post, path = "/v1/worker-groups/{name}/retire", operation_id = "retireWorkers", tag = "jobs",
+#[utoipa::path(post, path = "/v1/worker-groups/{name}/retire", operation_id = "retireWorkers", tag = "tasks",
     params(("name" = String, Path, description = "The `worker_group` in the spec of the calls"),
         ("first_job" = Option<String>, Query, description = "The group's oldest job. Agents that have only run older jobs are not asked")),
     responses((status = 200, body = RetiredWorkers)), security(("key" = ["submit-jobs"])))]

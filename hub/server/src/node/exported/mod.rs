@@ -85,6 +85,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         sessions_dir: None,
         serves_tls: false,
         alias_url: None,
+        cors_origins: Vec::new(),
         is_export: true,
     };
     Ok((services, key::compose(label, id, &secret)))

@@ -1,17 +1,14 @@
 //! The digests by which a receipt describes the files and additions of a finished job of tasks.
 
-use super::table::{Entry, Rows};
+use super::saved::{self, Selection};
+use super::table::Rows;
 use super::workdir;
 use crate::records::blobs::blob_problem;
 use crate::records::unreadable;
 use forge_api::receipt::{FileSet, Files};
-use forge_api::saving::unnamed_version_control;
-use forge_api::task::TaskOutput;
 use forge_api::tree::FileEntry;
 use forge_api::{Code, Problem};
 use forge_event::Digest;
-use forge_projections::jobs::Job;
-use forge_tasks::{command, python};
 
 /// An estimate of the memory for each file of a [`FileSet`].
 const FILE_BYTES: u64 = 256;
@@ -32,38 +29,13 @@ pub fn inputs(rows: Rows<'_>) -> Result<Option<Files>, Problem> {
 /// Describes what `forge job result --save` writes to an empty folder.
 pub fn outputs(rows: Rows<'_>) -> Result<Files, Problem> {
     let mut files = FileSet::default();
-    let mut add = |output: TaskOutput| {
-        files.add(&output.saved_path, &output.entry);
+    let selection = Selection { tasks: 0..rows.table.count(), is_failed_only: false };
+    saved::for_each(rows, &selection, |output| {
+        let entry = FileEntry::from(output);
+        files.add(&entry.path, &entry);
         rows.blobs.reserve((FILE_BYTES * files.count()).next_power_of_two(), workdir::FILES).map_err(blob_problem)
-    };
-    let job = &rows.table.job;
-    if has_workdir(job) && !job.withholds_results() {
-        workdir::for_each_saved(rows, add)?;
-        return Ok(files.finish());
-    }
-    for row in rows.finished()? {
-        let row = row?;
-        if !row.has_succeeded {
-            continue;
-        }
-        let entry = Entry::from(row);
-        let mut outputs = rows.outputs(&entry)?;
-        outputs.retain(|output| unnamed_version_control(&[], &output.path).is_none());
-        if !outputs.is_empty() {
-            let listed = TaskOutput::list(&*rows.plan_of(entry.task)?, entry.task, &rows.values(entry.task)?, outputs);
-            listed.into_iter().try_for_each(&mut add)?;
-        }
-    }
+    })?;
     Ok(files.finish())
-}
-
-fn has_workdir(job: &Job) -> bool {
-    let spec = &job.submitted.spec;
-    if job.submitted.kind == python::KIND {
-        serde_json::from_slice::<python::Spec>(spec).is_ok_and(|spec| spec.workdir.is_some())
-    } else {
-        serde_json::from_slice::<command::Spec>(spec).is_ok_and(|spec| spec.workdir)
-    }
 }
 
 /// Returns the digest of what was added to the job after its submission, if anything was.

@@ -14,6 +14,7 @@ pub mod logs;
 pub mod order;
 pub mod overview;
 pub(super) mod plans;
+pub(super) mod saved;
 mod stored;
 mod table;
 pub mod tally;

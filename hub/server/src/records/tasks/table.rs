@@ -257,7 +257,15 @@ impl<'a> Rows<'a> {
 
     /// Returns the rows of the finished tasks, ordered by task.
     pub fn finished(self) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        self.visible_rows(self.reader.rows(self.table.id, 0..self.table.count(), false))
+        self.finished_among(0..self.table.count())
+    }
+
+    /// Like [`Rows::finished`], for a range of tasks.
+    pub fn finished_among(
+        self,
+        tasks: Range<u64>,
+    ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
+        self.visible_rows(self.reader.rows(self.table.id, tasks, false))
     }
 
     /// Returns the rows with these sequence numbers, in order of completion.

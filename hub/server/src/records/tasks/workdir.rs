@@ -2,11 +2,10 @@
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::records::JobSnapshot;
-use crate::records::blobs::{blob_problem, lost};
+use crate::records::blobs::blob_problem;
 use crate::requester::Requester;
 use forge_api::change::RETRY_OF;
 use forge_api::saving::{SavingRule, WorkdirChanges};
-use forge_api::task::TaskOutput;
 use forge_api::{Code, Problem};
 use forge_event::JobId;
 use forge_projections::adapter::MemoryCause;
@@ -21,7 +20,7 @@ const RETRIED_FILES_MAX: usize = 200_000;
 /// Maximum number of deleted files that are named.
 const DELETED_MAX: usize = 100;
 /// An estimate of the memory for each path that the rule knows, and for each file of a page.
-const PATH_BYTES: usize = 128;
+pub(super) const PATH_BYTES: usize = 128;
 const FILE_BYTES: usize = 1024;
 pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with fewer output files" };
 
@@ -59,28 +58,6 @@ pub async fn changes(requester: &Requester, job: &JobSnapshot, query: Query) -> 
     table.query(requester, move |rows| page(rows, query, own, &earlier_files)).await
 }
 
-/// Visits the changes that a job's owner gets by saving them to an empty folder.
-///
-/// # Errors
-/// If a task's list of files is lost or cannot be read, or any error from `visit`.
-pub(super) fn for_each_saved(
-    rows: Rows<'_>,
-    mut visit: impl FnMut(TaskOutput) -> Result<(), Problem>,
-) -> Result<(), Problem> {
-    let mut next_task = Some(0);
-    while let Some(first_task) = next_task {
-        let query = Query { first_task, is_failed_only: false, honours_outputs: false, is_strict: false };
-        let own = true;
-        let page = page(rows, query, own, &[])?;
-        if let Some(task) = page.lost_tasks.first() {
-            return Err(lost(format!("the cluster has lost the list of the files of task {task}")));
-        }
-        page.files.into_iter().filter(|change| change.refusal.is_none()).try_for_each(|change| visit(change.output))?;
-        next_task = page.next_task;
-    }
-    Ok(())
-}
-
 fn retried_job(job: &Job) -> Option<JobId> {
     let (_, id) = job.submitted.labels.iter().find(|(name, _)| *name == RETRY_OF)?;
     id.parse().ok()
@@ -102,7 +79,7 @@ fn partial_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
 }
 
 /// Returns a job's inputs. Those in the folder to which it saves are also listed by their paths within that folder.
-fn sent_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
+pub(super) fn sent_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
     let mut files = rows.inputs()?;
     let client = serde_json::from_slice::<Spec>(&rows.table.job.submitted.spec).ok().and_then(|spec| spec.client);
     if let Some(folder) = client.as_ref().and_then(ClientPaths::save_folder) {
@@ -114,7 +91,10 @@ fn sent_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
     Ok(files)
 }
 
-fn finished(rows: Rows<'_>, is_failed_only: bool) -> Result<impl Iterator<Item = Result<Entry, Problem>>, Problem> {
+pub(super) fn finished(
+    rows: Rows<'_>,
+    is_failed_only: bool,
+) -> Result<impl Iterator<Item = Result<Entry, Problem>>, Problem> {
     let selected =
         rows.finished()?.filter(move |row| !(is_failed_only && row.as_ref().is_ok_and(|row| row.has_succeeded)));
     Ok(selected.map(|row| row.map(Entry::from)))

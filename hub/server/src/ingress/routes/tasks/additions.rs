@@ -14,10 +14,10 @@ use forge_api::fields::Request;
 /// They have the job's requirements and the files of its dependencies. `first` identifies the addition, so repeating a
 /// request is safe, and `Idempotency-Key` is ignored. If `first` is not the job's next task, nothing is added, and the
 /// response is 409 with the right number in `next_task`.
-#[utoipa::path(post, path = "/v1/jobs/{id}/tasks", operation_id = "addTasks", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(post, path = "/v1/jobs/{id}/tasks", operation_id = "addTasks", tag = "tasks", params(("id" = String, Path)),
     request_body = AddTasksRequest, responses((status = 201, body = AddedTasks)), security(("key" = ["add-tasks"])))]
 pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    let body = request.json_body(body).await?;
+    let body = request.job_body(body).await?;
     let (view, job) = started(&request, &id).await?;
     let wanted = AddTasksRequest::read(&body)?;
     let submitted = view.find_job(&request, &id, |job| Ok(job.record.submitted.clone()))?;

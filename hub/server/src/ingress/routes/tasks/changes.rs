@@ -21,7 +21,7 @@ const START_TIMEOUT: DurationMs = DurationMs(8000);
 ///
 /// A running task gets SIGTERM and its grace period. A task that has finished keeps its outcome. If no task fails, the
 /// job ends as `cancelled`, because it lacks some results.
-#[utoipa::path(post, path = "/v1/jobs/{id}/tasks/cancel", operation_id = "cancelTasks", tag = "jobs", params(("id" = String, Path)),
+#[utoipa::path(post, path = "/v1/jobs/{id}/tasks/cancel", operation_id = "cancelTasks", tag = "tasks", params(("id" = String, Path)),
     request_body = CancelTasksRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;

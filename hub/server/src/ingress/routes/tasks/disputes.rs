@@ -8,7 +8,7 @@ use axum::extract::Path;
 use forge_api::dispute::Disputes;
 
 /// Lists the tasks of a verified job whose runs have disagreed, and says what differed.
-#[utoipa::path(get, path = "/v1/jobs/{id}/disputes", operation_id = "listDisputes", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/disputes", operation_id = "listDisputes", tag = "tasks",
     params(("id" = String, Path)), responses((status = 200, body = Disputes)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;

@@ -13,7 +13,9 @@ use forge_api::saving::WorkdirChanges;
 use forge_api::tree::InputTree;
 
 /// Lists the input files of a command, or the modules of a Python job, by path.
-#[utoipa::path(get, path = "/v1/jobs/{id}/inputs", operation_id = "listInputs", tag = "jobs",
+///
+/// Each entry has the path at which tasks see the file, its size and its digest.
+#[utoipa::path(get, path = "/v1/jobs/{id}/inputs", operation_id = "listInputs", tag = "tasks",
     params(("id" = String, Path), ("first" = Option<u32>, Query, description = "List only this many. By default, all are listed")),
     responses((status = 200, body = InputTree)), security(("key" = ["read-jobs"])))]
 pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -24,7 +26,7 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Lists what a job's tasks have changed in their working directory, and how each change is saved.
-#[utoipa::path(get, path = "/v1/jobs/{id}/changes", operation_id = "listChanges", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/changes", operation_id = "listChanges", tag = "tasks",
     params(("id" = String, Path),
         ("first_task" = Option<u32>, Query, description = "The `next_task` of the previous page"),
         ("failed" = Option<bool>, Query, description = "Only the changes of tasks that did not succeed"),
@@ -46,7 +48,10 @@ pub async fn changes(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Downloads an input file, or a byte range of it.
-#[utoipa::path(get, path = "/v1/jobs/{id}/inputs/{*path}", operation_id = "getInputFile", tag = "jobs",
+///
+/// The file is sent as it was submitted, whatever a task has done to its own copy.
+#[utoipa::path(get, path = "/v1/jobs/{id}/inputs/{*path}", operation_id = "getInputFile", tag = "tasks",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("path" = String, Path, description = "The file's `path`. Its slashes need not be escaped"), ("Range" = Option<String>, Header)),
     responses(Download), security(("key" = ["use-blobs"])))]
 pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>) -> ApiResult {
@@ -62,7 +67,8 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 ///
 /// Whatever the program wrote, it is sent as an attachment of type `application/octet-stream`, so that a browser never
 /// runs it.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "tasks",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
@@ -89,7 +95,8 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 /// Downloads all output files of a task at once, or a byte range of them.
 ///
 /// Their contents follow one another in the order of the task's `outputs`, which have their sizes and digests.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "tasks",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),

@@ -9,7 +9,7 @@ use axum::extract::Path;
 use forge_api::invocation::TaskInvocation;
 
 /// Returns the command, variables, inputs and software of one task, whether or not it has run.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/invocation", operation_id = "getTaskInvocation", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/invocation", operation_id = "getTaskInvocation", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
     responses((status = 200, body = TaskInvocation)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
@@ -22,7 +22,8 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
 /// Downloads all input files of a task at once, or a byte range of them.
 ///
 /// Their contents follow one another in the order of the invocation's `inputs`, which have their sizes and digests.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/inputs", operation_id = "getTaskInputs", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/inputs", operation_id = "getTaskInputs", tag = "tasks",
+    extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"), ("Range" = Option<String>, Header)),
     responses(Download), security(("key" = ["use-blobs"])))]
 pub async fn inputs(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {

@@ -31,7 +31,7 @@ use std::sync::Arc;
 /// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks are
 /// listed, and there is a token for as long as more can follow. Any other `sort` than that or `task` reads all tasks for
 /// each page, and is rejected for a job with more than 1,000,000. Tasks without a value come last.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "tasks",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
         ("sort" = Option<String>, Query, description = "`task` (the default), `finished`, `random` (a fixed order whose first pages are a fair sample), `state`, `assurance`, `cause`, `exit_code`, `duration_ms`, `cpu_ms`, `peak_memory_bytes`, `agent`, `attempt`, `stdout_bytes`, `stderr_bytes`, `params.NAME` or `fields.NAME`"),
@@ -50,7 +50,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Counts the tasks of a job, groups their failures by cause, and lists their columns.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "tasks",
     params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["read-jobs"])))]
 pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
@@ -59,7 +59,9 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Returns one task of a job, with all its outputs.
-#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "jobs",
+///
+/// It has the task's parameters, its exit code, what it has used, and the path, size and digest of each output file.
+#[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Also list the files of the task's last checkpoint"),
@@ -101,7 +103,7 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
 /// byte: 1 if they printed anything, plus 2 if files were discarded), the length of their values (8 bytes), and the
 /// values. Numbers are little-endian. A page may be empty. Ask for the next one for as long as the response has a
 /// `Forge-Next-Page-Token`.
-#[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "jobs",
+#[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "tasks",
     params(("id" = String, Path),
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for a frame")),
