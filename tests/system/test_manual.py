@@ -34,14 +34,16 @@ SLOW = {
     "guides/snakemake.md",
     "guides/software.md",
     "guides/video.md",
-    "reference/rest.md",
+    "guides/integrating.md",
 }
 # The programs that a page needs, other than those of any machine that can build `forge`.
 PROGRAMS = {
     str(ROOT / "README.md"): ["curl", "jq"],
     "data.md": ["curl", "weed"],
     "files.md": ["make"],
+    "integrating.md": ["curl", "jq"],
     "jobs.md": ["curl"],
+    "rest.md": ["curl", "jq"],
     "reproducing.md": ["gdb"],
     "snakemake.md": ["snakemake"],
     "software.md": ["micromamba"],
