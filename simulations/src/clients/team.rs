@@ -43,8 +43,8 @@ impl Client {
         let Some(dora) = self.join("dora").await else { return };
         for round in 0..2 {
             let sweep = |owner: &str, count: u32| {
-                let spec =
-                    json!({"argv": [format!("{owner}{round}")], "each": [{"name": "n", "from": 1, "to": count}]});
+                let each = json!([{"name": "n", "from": 1, "to": count}]);
+                let spec = json!({"argv": [format!("{owner}{round}")], "each": each, "checkpoint": ["state"]});
                 Event::from(submission("command", &spec, None))
             };
             self.send(&format!("large sweep {round}"), &sweep("admin", 24)).await;

@@ -1,9 +1,10 @@
 //! Only a finished job retires, no later event changes it, and the state no longer mentions it.
 //!
-//! The state is searched as text, so that an index which is added later is covered too. There are four exceptions:
+//! The state is searched as text, so that an index which is added later is covered too. There are five exceptions:
 //! a retired job's output blobs are counted under its ID until it and the jobs that reuse it are deleted, an unfinished
-//! job names its dependencies, an agent's chain keeps even its rejected results until the agent has signed them, and
-//! operators see the last few jobs that have set an agent aside.
+//! job names its dependencies, an agent's chain keeps even its rejected results until the agent has signed them,
+//! operators see the last few jobs that have set an agent aside, and an order to stop a task names the job for which it
+//! was given until that task has stopped.
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
@@ -16,8 +17,8 @@ const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
 /// highest retired id, a dependency in a submission or a failure, the last job and the range of jobs
 /// that an agent has worked on, and the evidence for its trust level, for a review of its earnings and for its
-/// outvoting.
-const FIXED_SIZE_FIELDS: [&str; 9] = [
+/// outvoting. An order to stop a task ends with that task's lease.
+const FIXED_SIZE_FIELDS: [&str; 10] = [
     "last_job: Some(",
     "retired_max: Some(",
     "Dependency { job: ",
@@ -27,6 +28,7 @@ const FIXED_SIZE_FIELDS: [&str; 9] = [
     "evidence: Some((",
     "Review { amount: ",
     "Outvoted { job: ",
+    "PreemptionOrder { agent: ",
 ];
 /// Maximum distance between the beginning of one of the `FIXED_SIZE_FIELDS` and a job ID in it.
 const FIELD_BYTES_MAX: usize = 80;
