@@ -10,6 +10,7 @@ use forge_adapters::Registry;
 use forge_event::{Digest, Event, EventBatch, EventIndex, Fact, Head, RequeueReason, codec};
 use forge_hub::handle::committed::CommittedWorld;
 use forge_log::{CommittedBatch, StateMachine};
+use forge_projections::export::Exporter;
 use forge_projections::{RecordedBatch, World};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -282,6 +283,15 @@ impl Inner {
             self.holds.apply(index, event);
         }
         self.count(&batch.batch, &before);
+        if rederived.is_ok() {
+            self.trace.note_json(|| {
+                let mut exporter = Exporter::new(batch.batch.first(), batch.batch.last());
+                let folded =
+                    exporter.fold(&mut before.clone(), RecordedBatch::new(&batch.batch, &batch.frame), &Registry);
+                folded.expect("the batch has just been applied");
+                exporter.take()
+            });
+        }
         if self.world.head.batches.is_multiple_of(ROOTS_EVERY) {
             let roots = self.world.roots();
             self.roots.insert(self.world.head.batches, roots);

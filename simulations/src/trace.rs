@@ -1,6 +1,9 @@
 //! Hashes every step of a run into one digest. The same seed must always produce the same digest.
 
 use crate::lock;
+use forge_api::event::LogEntry;
+use forge_projections::export::Exported;
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -91,6 +94,15 @@ impl Trace {
         let at = inner.started.elapsed().as_micros();
         if let Some(lines) = &mut inner.lines {
             lines.extend(batch.events().map(|(index, event)| format!("{at} -- event {index}: {event:?}")));
+        }
+    }
+
+    /// Lists the public form of some events among the lines. `render` is called only if those are kept.
+    pub fn note_json(&self, render: impl FnOnce() -> Vec<Exported>) {
+        let mut inner = lock(&self.0);
+        let at = inner.started.elapsed().as_micros();
+        if let Some(lines) = &mut inner.lines {
+            lines.extend(render().iter().map(|event| format!("{at} -- json {}", json!(LogEntry::for_auditor(event)))));
         }
     }
 

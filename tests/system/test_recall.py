@@ -48,4 +48,5 @@ def test_every_way_to_read_a_recalled_result_warns(tmp_path: Path, monkeypatch: 
 
         assert lab.json(f"audit receipt {before}")["job"]["recall"] is None
         assert "have been recalled" in lab.sh(f"forge job receipt {spoilt.id} after.json 2>&1")
-        assert "✗ recalled" in lab.forge("audit receipt after.json -o table")
+        assert "✗ recalled" in lab.forge("audit receipt after.json -o table", code=9)
+        assert spoilt.id in lab.forge("jobs --recalled -o id").split()

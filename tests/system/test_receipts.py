@@ -90,6 +90,26 @@ def test_retry_with_other_inputs_cannot_pass_them_off_as_those_of_its_reused_tas
     assert (done.returncode, "builds on tasks of" in done.stderr) == (9, True), done
 
 
+def test_check_says_what_the_receipt_does_not_cover(lab: Cluster) -> None:
+    def warnings(job: str) -> str:
+        lab.forge(f"job receipt {job} receipt.json")
+        done = review(lab, f"receipt.json --ca {lab.ca}")
+        assert done.returncode == 0
+        return done.stderr
+
+    plain = lab.forge("run -o id --each n=1 --output x -- sh -c 'echo {n} > x'")
+    assert warnings(plain) == ""
+    assert "variables" in warnings(lab.forge("run -o id --each n=1 --env A=1 -- true"))
+    assert f"the files of {plain}" in warnings(lab.forge(f"run -o id --each n=1 --after {plain}=earlier -- true"))
+    Path("empty").mkdir()
+    assert review(lab, f"receipt.json --ca {lab.ca} --inputs empty").returncode == 9
+
+    for name in ("chosen1", "chosen2"):
+        lab.add_agent(name, "--software chosen")
+    chosen = warnings(lab.forge("run -o id --each n=1 --verify standard --software chosen --stdout x -- echo {n}"))
+    assert "no second provider" in chosen and "software=chosen" in chosen
+
+
 def test_open_job_has_a_receipt_only_at_its_end_which_covers_its_additions(lab: Cluster) -> None:
     with forge_hub.Client() as hub:
         hub._pins_packages = False

@@ -15,9 +15,9 @@ const SIZES: [&str; 6] = ["memory", "disk", "mb", "mib", "gb", "gib"];
 const DURATIONS: [&str; 8] = ["duration", "elapsed", "time", "timeout", "deadline", "seconds", "secs", "ns"];
 const INSTANTS: [&str; 7] = ["created", "updated", "queued", "started", "finished", "ended", "expires"];
 
-/// Also accepts the colon of a scope, as in `jobs:read`.
+/// Also accepts the colon of a scope, as in `jobs:read`, and the dot in the type of an event, as in `job.failed`.
 fn is_snake_case(name: &str) -> bool {
-    FOREIGN.contains(&name) || name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b':'))
+    FOREIGN.contains(&name) || name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b':' | b'.'))
 }
 
 /// Returns the suffix that a field's name and schema call for, if any.

@@ -2,8 +2,9 @@
 
 use crate::Site;
 use axum::body::{Body, Bytes, to_bytes};
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Request, header};
+use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, header};
 use axum::response::Response;
+use forge_api::event::{LogEntry, WITHOUT_REPLAY};
 use forge_api::page::Page;
 use forge_api::{Code, Problem};
 use forge_event::{Digest, Timestamp};
@@ -72,12 +73,11 @@ impl Api {
         json(self.get_raw(&path.to_string()).await?).await
     }
 
-    /// Like [`Api::get`], but also returns the hub's warning about the response, if there is one.
-    pub async fn get_with_warning<T: DeserializeOwned>(
-        &self,
-        path: impl Display,
-    ) -> Result<(T, Option<String>), Problem> {
-        let response = self.get_raw(&path.to_string()).await?;
+    /// Lists events without their causes, which would take a replay. Also returns the hub's warning, if there is one.
+    pub async fn events(&self, path: &str) -> Result<(Page<LogEntry>, Option<String>), Problem> {
+        let headers =
+            HeaderMap::from_iter([(HeaderName::from_static("prefer"), HeaderValue::from_static(WITHOUT_REPLAY))]);
+        let response = self.send(Method::GET, path, headers, Body::empty()).await?;
         let warning = response.headers().get(forge_api::blob::WARNING_HEADER);
         let warning = warning.and_then(|value| value.to_str().ok()).map(String::from);
         Ok((json(response).await?, warning))

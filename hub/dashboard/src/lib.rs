@@ -166,6 +166,7 @@ pub fn routes(node: Node) -> Router {
         .route("/payouts/{id}/{verb}", post(pages::providers::settle_payout))
         .route("/ledger", get(pages::ledger::show))
         .route("/log", get(pages::log::show))
+        .route("/log/{index}", get(pages::event::show))
         .route("/cluster", get(pages::cluster::show))
         .route("/cluster/leader", post(pages::cluster::transfer))
         .route("/cluster/invite", post(pages::cluster::invite))

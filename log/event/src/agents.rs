@@ -6,16 +6,18 @@ use crate::time::Timestamp;
 use crate::{Features, Gpus, Resources, gpu, named};
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A provider was created. Providers operate agents and are paid for their work.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProviderCreated {
+    /// The provider's name.
     pub name: String,
 }
 
 /// A token was created with which a provider's agents can enrol.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EnrolmentCreated {
     pub provider: ProviderId,
     /// Whether agents that enrol with the token become trust anchors.
@@ -35,21 +37,21 @@ impl EnrolmentCreated {
 }
 
 /// An enrolment token was revoked, so no further agent can enrol with it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EnrolmentRevoked {
     /// The token's `enrolment.created` event.
     pub enrolment: EventIndex,
 }
 
 /// An enrolment token that can no longer be used is removed from the replicated state.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EnrolmentForgotten {
     /// The token's `enrolment.created` event.
     pub enrolment: EventIndex,
 }
 
 /// A new agent redeemed an enrolment token and registered its public key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentEnrolled {
     pub provider: ProviderId,
     /// Whether the agent is a trust anchor.
@@ -61,7 +63,7 @@ pub struct AgentEnrolled {
 }
 
 /// An agent replaced its public key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentKeyReplaced {
     pub agent: AgentId,
     /// The key being replaced.
@@ -74,7 +76,7 @@ pub struct AgentKeyReplaced {
 /// The hardware and software that an agent offers.
 ///
 /// Agents send this type, so its encoding must stay as the agent transcript of each supported release has it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Capabilities {
     /// The machine's host name, as the agent reports it. It is only displayed, and need not be unique.
     pub host: String,
@@ -102,7 +104,7 @@ pub struct Capabilities {
 }
 
 /// Which projects may run their own programs on an agent, and on what terms, as set by its owner. By default, none may.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct CommandConsent {
     /// Project IDs or names. An entry that has the form of an ID is never a name. There may also be an
     /// [`owner_entry`](CommandConsent::owner_entry). Sorted and deduplicated.
@@ -181,11 +183,11 @@ impl Capabilities {
 }
 
 /// A random number that an agent draws when it starts, which tells that process from the agent's others.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProcessId(pub u64);
 
 /// An agent connected to a node and started a session.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentJoined {
     pub agent: AgentId,
     /// The node that the agent is connected to.
@@ -203,14 +205,14 @@ pub struct AgentJoined {
 }
 
 /// The user whom an agent names as its owner has confirmed that, so it may get their environment.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentClaimed {
     pub agent: AgentId,
     pub user: UserId,
 }
 
 /// A node refused an agent's session, because their releases are incompatible. Repeated attempts are recorded once.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentRejected {
     pub agent: AgentId,
     /// The release that the agent runs.
@@ -220,33 +222,33 @@ pub struct AgentRejected {
 }
 
 /// The agent is shutting down, and wants no more work in this session.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentStopping {
     pub agent: AgentId,
     pub epoch: Epoch,
 }
 
 /// An operator has drained the agent. It gets no work, in any session, until [`AgentUndrained`].
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentDrained {
     pub agent: AgentId,
     pub reason: Option<String>,
 }
 
 /// An agent's drain was lifted, so it accepts work again.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentUndrained {
     pub agent: AgentId,
 }
 
 /// An agent that has long been offline is removed from the replicated state. Its machine has to enrol again.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentForgotten {
     pub agent: AgentId,
 }
 
 /// Too many of a provider's agents have been proven wrong. Any of its agents that connects from now on is suspended.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProviderSuspended {
     pub provider: ProviderId,
 }
@@ -264,7 +266,7 @@ named! {
 }
 
 /// An agent's session ended.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentLost {
     pub agent: AgentId,
     pub epoch: Epoch,
@@ -272,7 +274,7 @@ pub struct AgentLost {
 }
 
 /// The network between an agent and the cluster. The default stands for a local network.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct AgentLink {
     /// The round-trip time between the agent and the node that it is connected to.
     pub latency_us: u32,
@@ -305,7 +307,7 @@ impl AgentLink {
 }
 
 /// The link and the quantised load of one agent.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Observation {
     pub agent: AgentId,
     pub link: AgentLink,
@@ -314,7 +316,7 @@ pub struct Observation {
 }
 
 /// A node's latest observations of its connected agents.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentsObserved {
     pub node: NodeId,
     pub agents: Vec<Observation>,

@@ -3,6 +3,7 @@
 use crate::{AgentId, EventIndex, JobId, KeyId, Permission, ProjectId, ProviderId, Purpose, Runs, UserId};
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Whether an event is a fact or a decision. A batch lists the two separately.
@@ -45,6 +46,9 @@ macro_rules! stored {
 /// Each row is `Type Category(Permission) "name" boxed { properties }`. The permission is what a request needs to cause
 /// the event, and is omitted if no request can.
 ///
+/// The comment above a row says what causes the event, and the comment on its struct says what it means. Both appear in
+/// the manual's catalogue of events, as do the comments on its fields.
+///
 /// The properties are optional, and come in this order. Their expressions can use the event `e`, and those for the
 /// subject, the project and the provider also its `index`.
 ///
@@ -59,6 +63,7 @@ macro_rules! stored {
 ///   `projections/contract/src/export/data.rs`.
 macro_rules! events {
     (|$e:ident, $index:ident| $(
+        #[doc = $cause:literal]
         $variant:ident $category:ident $(($permission:ident))? $name:literal $($boxed:ident)? {
             $(job($job:expr) hidden($hidden:expr))?
             $(subject($subject:expr))?
@@ -70,10 +75,10 @@ macro_rules! events {
     )*) => {
         /// An entry in the log.
         ///
-        /// The variant's index is part of the encoding, so changing this list changes the batch format.
-        #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+        /// Each variant's comment says what causes it. The variant's index is part of the encoding, so changing this list changes the batch format.
+        #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
         pub enum Event {
-            $($variant(stored!($variant $($boxed)?)),)*
+            $(#[doc = $cause] $variant(stored!($variant $($boxed)?)),)*
         }
 
         #[allow(unused_variables, reason = "not every property depends on the event's fields")]
@@ -181,165 +186,297 @@ macro_rules! events {
 }
 
 events! { |e, index|
+    /// A node wins an election.
     LeaderStarted Fact "leader.started" { json(fields) }
+    /// An operator creates a join token, as with `forge invite --node`.
     NodeInvited Fact(OperateCluster) "node.invited" {}
+    /// A node joins the cluster, or the first one founds it.
     NodeAdmitted Fact "node.admitted" boxed {}
+    /// A node starts with other addresses than before.
     NodeMoved Fact "node.moved" { json(fields) }
+    /// An operator removes a node, or a node that has lost its disk replaces its former self.
     NodeRemoved Fact(OperateCluster) "node.removed" { json(fields) }
+    /// The leader has not heard from a node for some seconds.
     NodeLost Fact "node.lost" { json(fields) }
+    /// An operator restores a backup, or runs `forge hub recover`.
     ClusterRecovered Fact "cluster.recovered" {}
+    /// A node moves a full segment of the log to its archive.
     SegmentArchived Fact "segment.archived" { json(fields) }
+    /// An operator runs `forge audit prune`.
     LogPruned Fact(OperateCluster) "log.pruned" {}
+    /// Enough events have passed since the last digests, or the cluster has been upgraded.
     StateRooted Decision "state.rooted" {}
 
+    /// An operator creates a project, or the cluster is founded.
     ProjectCreated Fact(OperateCluster) "project.created" {
         subject(ProjectId::from_event(index)) project(Id(ProjectId::from_event(index))) json(fields)
     }
+    /// An operator changes a project's settings.
     ProjectChanged Fact(OperateCluster) "project.changed" { subject(e.project) project(Id(e.project)) }
+    /// An operator sets a project's quota.
     QuotaSet Fact(OperateCluster) "quota.set" boxed { subject(e.project) project(Id(e.project)) }
+    /// A project's administrator sets its retention period.
     ProjectRetentionSet Fact(SetPolicy) "project.retention_set" { subject(e.project) project(Id(e.project)) }
+    /// A project's administrator allows or disallows a provider.
     ProjectConsentSet Fact(SetPolicy) "project.consent_set" { subject(e.project) project(Id(e.project)) json(fields) }
+    /// An operator deletes a project.
     ProjectDeleted Fact(OperateCluster) "project.deleted" { subject(e.project) project(Id(e.project)) }
+    /// Someone creates an API key or invites a user, or the cluster is founded.
     KeyCreated Fact(ManageKeys) "key.created" {
         subject(KeyId::from_event(index)) project(Id(e.project?)) provider(Id(e.provider?))
     }
+    /// Someone revokes an API key or an invitation.
     KeyRevoked Fact(ManageKeys) "key.revoked" {
         subject(e.key) project(OfKey(e.key)) provider(OfKey(e.key)) json(fields)
     }
+    /// A client or an agent uploads a file, or a node stores one for a job.
     BlobRecorded Fact(UseBlobs) "blob.recorded" { subject(e.project) project(Id(e.project)) }
+    /// A client deletes an upload, or its retention period ends.
     BlobDeleted Fact(DeleteBlobs) "blob.deleted" { subject(e.project) project(Id(e.project)) json(fields) }
 
+    /// An operator creates a provider.
     ProviderCreated Fact(ControlTrust) "provider.created" {
         subject(ProviderId::from_event(index)) provider(Id(ProviderId::from_event(index))) json(fields)
     }
+    /// An operator or a provider creates a token for agents.
     EnrolmentCreated Fact(ManageAgents) "enrolment.created" { provider(Id(e.provider)) }
+    /// An operator or a provider revokes a token for agents.
     EnrolmentRevoked Fact(ManageAgents) "enrolment.revoked" { provider(OfEnrolment(e.enrolment)) json(fields) }
+    /// A day has passed since a token was spent, expired or was revoked.
     EnrolmentForgotten Decision "enrolment.forgotten" { json(fields) }
+    /// An agent connects for the first time, with an enrolment token.
     AgentEnrolled Fact "agent.enrolled" { subject(AgentId::from_event(index)) provider(Id(e.provider)) }
+    /// An agent rotates its key.
     AgentKeyReplaced Fact "agent.key_replaced" boxed { subject(e.agent) provider(OfAgent(e.agent)) }
+    /// An agent connects to a node.
     AgentJoined Fact "agent.joined" boxed { subject(e.agent) provider(OfAgent(e.agent)) }
+    /// An agent is told to shut down, or reaches its own time limit.
     AgentStopping Fact "agent.stopping" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An operator or the agent's provider drains it.
     AgentDrained Fact(ManageAgents) "agent.drained" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An operator or the agent's provider lifts its drain.
     AgentUndrained Fact(ManageAgents) "agent.undrained" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An agent's connection ends.
     AgentLost Fact "agent.lost" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An agent has stayed offline for so long that it is not expected back.
     AgentForgotten Decision "agent.forgotten" { subject(e.agent) json(fields) }
+    /// A node finds that the latency or the load of some of its agents has changed.
     AgentsObserved Fact "agents.observed" {}
 
+    /// A client submits or retries a job.
     JobSubmitted Fact(SubmitJobs) "job.submitted" boxed { subject(JobId::from_event(index)) project(Id(e.project)) }
+    /// The job's first `stage.planned`, once its project has enough credits.
     JobAdmitted Decision "job.admitted" { job(e.job) hidden(false) }
+    /// A client changes, pauses, resumes or closes a job, or the hub closes an idle open job.
     JobChanged Fact(ChangeJobs) "job.changed" { job(e.job) hidden(false) project(Id(e.project)) }
+    /// A client cancels a job.
     JobCancelRequested Fact(ChangeJobs) "job.cancel_requested" { job(e.job) hidden(false) json(fields) }
+    /// A client deletes a job, or its retention period ends.
     JobDeleted Fact(ChangeJobs) "job.deleted" { job(e.job) hidden(false) project(Id(e.project)) }
+    /// A job needs a plan or a result document, and the leader starts to compute it.
     EffectStarted Fact "effect.started" {}
+    /// The work of an `effect.started` fails, or checking one of the job's results keeps crashing a node.
     EffectFailed Fact "effect.failed" {}
+    /// The leader reads a job's manifest, or the outputs of its dependencies.
     JobInputsListed Fact "job.inputs_listed" { job(e.job) hidden(false) json(fields) }
+    /// The leader has split a new job, or its next stage, into shards.
     StagePlanned Fact "stage.planned" { job(e.job) hidden(false) }
+    /// The leader has combined the results of all shards.
     JobReduced Fact "job.reduced" { job(e.job) hidden(false) }
+    /// A `job.reduced`, or the end of a job's last task, once no check is outstanding.
     JobSucceeded Decision "job.succeeded" { job(e.job) hidden(false) }
+    /// A shard, a task or an effect fails for good, a dependency fails, or the job reaches one of its limits.
     JobFailed Decision "job.failed" { job(e.job) hidden(false) }
+    /// A `job.cancel_requested`, the removal of the job's owner, or the cancellation of a dependency or of some tasks.
     JobCancelled Decision "job.cancelled" { job(e.job) hidden(false) }
     // This event has no `job`, because retiring a job changes nothing that its owner can see.
+    /// A finished job has stayed in memory for as long as the cluster's settings allow.
     JobRetired Decision "job.retired" { json(fields) }
+    /// An operator changes the cluster's settings for finished jobs.
     RetentionChanged Fact(OperateCluster) "retention.changed" {}
 
+    /// A shard is waiting and a suitable agent has room for it. `forge explain` says why that agent was chosen.
     ShardAssigned Decision "shard.assigned" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
+    /// An agent reports that it is still working on leases that are past half of their term.
     LeasesRenewed Fact "leases.renewed" { subject(e.agent) json(fields) }
+    /// The deadline of a `shard.assigned` passes without a result or a renewal.
     LeaseExpired Decision "lease.expired" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
+    /// The agent is lost, another attempt finishes first, the job ends, or consent or credits run out.
     LeaseRevoked Decision "lease.revoked" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
+    /// An agent reports a failure with some text.
     AttemptLogged Fact "attempt.logged" { job(e.job) hidden(e.attempt > 1) }
+    /// An agent cannot compute a shard, or hands it back unstarted.
     ShardReportedFailed Fact "shard.reported_failed" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
+    /// An attempt ends without a result that stands, or its result is voided or recalled.
     ShardRequeued Decision "shard.requeued" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
+    /// A `shard.requeued` of a task that has used up its attempts, or that must not run twice.
     ShardAbandoned Decision "shard.abandoned" { job(e.job) hidden(false) runs([&e.shards]) }
+    /// An agent has failed many more of a job's tasks than other agents.
     AgentExcluded Decision "job.agent_excluded" { job(e.job) hidden(false) }
+    /// An exclusion ends, or all other agents fail too.
     AgentReadmitted Decision "job.agent_readmitted" { job(e.job) hidden(false) json(fields) }
+    /// An agent saves the partial result of a long shard.
     CheckpointReceived Fact "checkpoint.received" boxed { job(e.job) hidden(false) }
+    /// An attempt is lost after a `checkpoint.received` that the hub can trust.
     ShardResumed Decision "shard.resumed" { job(e.job) hidden(false) }
 
+    /// An agent delivers results. The `shard.assigned` with the same job, shard and attempt had asked for them.
     ResultReceived Fact "result.received" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
+    /// A `result.received` under a live lease that has passed the structural checks.
     ResultAccepted Decision "result.accepted" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
+    /// A `result.received` that fails the structural checks, is a duplicate, or comes too late.
     ResultRejected Decision "result.rejected" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
+    /// An agent signs the results that it has delivered since its last signature.
     ResultsSigned Fact "results.signed" { subject(e.agent) }
 
+    /// An operator changes the settings for spot checks.
     VerificationChanged Fact(OperateCluster) "verification.changed" {}
+    /// A `results.signed`, after which the hub draws the results to check.
     SpotCheckChosen Decision "spot_check.chosen" { job(e.job) hidden(true) runs([&e.shards]) json(fields) }
+    /// No independent agent can run a chosen spot check, or none answers.
     SpotCheckAbandoned Decision "spot_check.abandoned" { job(e.job) hidden(true) runs([&e.shards]) json(fields) }
+    /// The `result.received` of a spot check equals the original result.
     ShardVerified Decision "shard.verified" { job(e.job) hidden(true) runs([&e.shards]) }
+    /// An anchor and another agent, or three providers, agree on another result than the agent's.
     AgentProvenWrong Decision "agent.proven_wrong" { job(e.job) hidden(true) subject(e.agent) json(fields) }
+    /// An operator quarantines, releases or removes an agent.
     TrustLevelRequested Fact(ControlTrust) "agent.trust_level_requested" {
         subject(e.agent) provider(OfAgent(e.agent)) json(fields)
     }
+    /// An agent is outvoted or keeps failing, its provider is under suspicion, or an operator asks for it.
     AgentQuarantined Decision "agent.quarantined" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// Enough of an agent's results have been confirmed, or an operator asks for it.
     AgentReleased Decision "agent.released" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An `agent.proven_wrong`, or an operator asks for it.
     AgentRemoved Decision "agent.removed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// An `agent.proven_wrong` that is one too many for its provider.
     ProviderSuspended Decision "provider.suspended" { subject(e.provider) provider(Id(e.provider)) json(fields) }
+    /// The last recalled result of an earlier stage has been computed again.
     StagesCompared Decision "stages.compared" { job(e.job) hidden(false) json(fields) }
+    /// A shard keeps failing, and was planned from results that have been recalled.
     ShardSkipped Decision "shard.skipped" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
 
+    /// An operator sets prices, or the cluster is founded.
     PricesChanged Fact(OperateCluster) "prices.changed" {}
+    /// An operator gives credits to a project.
     CreditIssued Fact(OperateCluster) "credit.issued" { subject(e.project) project(Id(e.project)) }
+    /// An operator takes credits back from a project.
     CreditRevoked Fact(OperateCluster) "credit.revoked" { subject(e.project) project(Id(e.project)) }
+    /// A `stage.planned`, or tasks that are about to start or to run for longer.
     CreditReserved Decision "credit.reserved" { job(e.job) hidden(false) project(Id(e.project)) }
+    /// A `result.accepted`, or the end of an attempt whose time is paid without a result.
     CreditAccrued Decision "credit.accrued" {
         job(e.job) hidden(e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1))
         runs(e.results.iter().map(|paid| &paid.shards))
     }
+    /// An agent has not signed an accepted result in time.
     CreditVoided Decision "credit.voided" {
         job(e.job) hidden(e.results.iter().any(|paid| paid.attempt > 1)) project(Id(e.project))
         runs(e.results.iter().map(|paid| &paid.shards))
     }
+    /// A job ends, or has reserved more than it can still use.
     CreditReleased Decision "credit.released" { job(e.job) hidden(false) project(Id(e.project)) }
+    /// A `stages.compared` that discards stages for which the job had paid.
     CreditRefunded Decision "credit.refunded" { job(e.job) hidden(false) project(Id(e.project)) }
+    /// An agent's earnings have been held for long enough, or its later results have been confirmed.
     CreditPosted Decision "credit.posted" { subject(e.agent) provider(Id(e.provider)) }
+    /// An agent is proven wrong, is outvoted by an anchor, or is removed as dishonest.
     CreditForfeited Decision "credit.forfeited" { subject(e.agent) }
+    /// A spot check has to be paid, and the project's verification budget is too small.
     CreditShared Decision "credit.shared" { job(e.job) hidden(true) }
+    /// A provider, or an operator on its behalf, requests a payout.
     PayoutRequested Fact(ManageAgents) "payout.requested" { subject(e.provider) provider(Id(e.provider)) }
+    /// An operator confirms a payout.
     PayoutConfirmed Fact(OperateCluster) "payout.confirmed" { subject(e.provider) provider(Id(e.provider)) }
+    /// An operator declines a payout.
     PayoutReturned Fact(OperateCluster) "payout.returned" { subject(e.provider) provider(Id(e.provider)) }
 
+    /// A client adds tasks to an open job.
     TasksAdded Fact(AddTasks) "tasks.added" boxed { job(e.job) hidden(false) }
+    /// A client cancels some of a job's tasks.
     TasksCancelRequested Fact(ChangeJobs) "tasks.cancel_requested" {
         job(e.job) hidden(false) runs([&e.tasks]) json(fields)
     }
+    /// A `tasks.cancel_requested`.
     TasksCancelled Decision "tasks.cancelled" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
+    /// An agent reports the phases of its running tasks.
     AttemptsObserved Fact "attempts.observed" { subject(e.agent) }
+    /// An agent uploads what a stopped task has left.
     AttemptSalvaged Fact "attempt.salvaged" { job(e.job) hidden(false) }
+    /// A job is about to fail, and some of the results that it builds on are unconfirmed.
     ResultsDoubted Decision "results.doubted" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
+    /// The leader plans a job that reuses or retries an earlier one.
     TasksReused Fact "tasks.reused" boxed {
         job(e.job) hidden(false) runs(e.changes.iter().map(|changed| &changed.tasks))
     }
+    /// A simulation. A real hub never records it.
     SearchesLimited Fact(OperateCluster) "searches.limited" { json(fields) }
+    /// A bug in the hub.
     RulesFaulted Fact "rules.faulted" boxed {}
+    /// The leader's process or machine was stalled, and runs again.
     LeaderResumed Fact "leader.resumed" { json(fields) }
+    /// The leader's date jumps, or time passes in an idle cluster that has timers running.
     ClockRead Fact "clock.read" { json(fields) }
+    /// The hub loses all of its agents within a short time.
     LeasesPaused Decision "leases.paused" { json(fields) }
+    /// The agents that were lost together have returned, or have had their time to return.
     LeasesResumed Decision "leases.resumed" { json(fields) }
+    /// A disk fills up or fails, the object store becomes unavailable, or either recovers.
     StorageChanged Fact "storage.changed" {}
+    /// A client asks which files the hub already has, in order to use them in a job.
     BlobsClaimed Fact(UseBlobs) "blobs.claimed" { project(Id(e.project)) json(fields) }
+    /// A project's administrator renames a user or changes their role.
     UserChanged Fact(ManageUsers) "user.changed" { subject(e.user) project(OfUser(e.user)) json(fields) }
+    /// A project's administrator removes a user.
     UserRemoved Fact(ManageUsers) "user.removed" { subject(e.user) project(OfUser(e.user)) json(fields) }
+    /// Someone runs `forge join`.
     InvitationAccepted Fact(AcceptInvitation) "invitation.accepted" { subject(e.key) project(OfKey(e.key)) }
+    /// The process of `forge pool run` reports a change.
     PoolPolled Fact(ManageAgents) "pool.polled" boxed { provider(Id(e.provider)) json(fields) }
+    /// Other pools begin, or cease, to have enough machines pending for the waiting work.
     PoolDeferred Decision "pool.deferred" { json(fields) }
+    /// A pool has not polled for five minutes.
     PoolLost Decision "pool.lost" { provider(OfPool(e.pool)) json(fields) }
+    /// A pool has not polled for a day.
     PoolForgotten Decision "pool.forgotten" { json(fields) }
+    /// A `pool.polled` while work is waiting that the pool's machines could run.
     MachineRequested Decision "machine.requested" { provider(OfPool(e.pool)) json(fields) }
+    /// A `pool.polled` that no longer lists a machine, or a pending machine is no longer needed.
     MachineEnded Decision "machine.ended" { provider(OfPool(e.pool)) json(fields) }
+    /// An agent is told to stop a task that has checkpoints.
     AttemptSaving Fact "attempt.saving" { job(e.job) hidden(false) json(fields) }
+    /// The leader plans the retry of a job whose tasks had saved checkpoints.
     TasksResumed Fact "tasks.resumed" boxed { job(e.job) hidden(false) }
+    /// An operator runs `forge cluster upgrade`.
     UpgradeStarted Fact(OperateCluster) "upgrade.started" { json(fields) }
+    /// The first leader of the new release takes over after an `upgrade.started`.
     ClusterUpgraded Decision "cluster.upgraded" { json(fields) }
+    /// An agent of an incompatible release connects.
     AgentRejected Fact "agent.rejected" boxed { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// A task is waiting on one agent while another is idle.
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
+    /// Enough agents have run a verified or failed task, or no other agent can.
     TaskSettled Decision "task.settled" { job(e.job) hidden(false) json(fields) }
+    /// A project's administrator runs `forge agent clear`.
     AgentCleared Fact(SetPolicy) "agent.cleared" { subject(e.agent) project(Id(e.project)) json(fields) }
+    /// An operator settles the review of an agent's earnings.
     ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
+    /// A `review.settled` with a refund, or the removal of a dishonest agent with one.
     CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
+    /// The leader plans a job, or added tasks, that use the results of earlier jobs.
     LineageRecorded Fact "lineage.recorded" boxed { job(e.job) hidden(false) json(fields) }
+    /// A user runs `forge agent run --in-place`.
     AgentClaimed Fact(SubmitJobs) "agent.claimed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
+    /// A user allows or disallows a provider for the jobs that they run in place.
     UserConsentSet Fact(SubmitJobs) "user.consent_set" { subject(e.user) project(OfUser(e.user)) json(fields) }
+    /// An operator revokes a join token.
     NodeInviteRevoked Fact(OperateCluster) "node.invite_revoked" { json(fields) }
+    /// The first node of a declared cluster founds it.
     ClusterDeclared Fact "cluster.declared" { json(fields) }
+    /// The last node that a declared cluster was waiting for becomes a voter.
     ClusterFormed Fact "cluster.formed" { json(fields) }
+    /// An operator turns preemption on or off.
     SchedulingChanged Fact(OperateCluster) "scheduling.changed" { json(fields) }
+    /// Someone has waited below their fair share for longer than the cluster's `preempt_after`.
     PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
 }

@@ -2,10 +2,11 @@
 
 use crate::{AttemptNumber, Credits, DurationMs, EffectId, FailureCode, JobId, ProjectId, RequeueReason, ShardIndex};
 use alloc::string::String;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What a program, a file reader or the operating system reported. The rules may copy `text`, but act only on `code`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Diagnostic {
     pub code: FailureCode,
     /// Untrusted, possibly empty, and at most [`crate::limits::ATTEMPT_LOG_BYTES_MAX`] bytes.
@@ -13,7 +14,7 @@ pub struct Diagnostic {
 }
 
 /// Why a job has no result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum Failure {
     /// The job was cancelled, with the client's reason if it gave one. The event for this is `job.cancelled`.
     Cancelled(Option<String>),
@@ -64,7 +65,7 @@ crate::named! {
 }
 
 /// A limit on the credits that a job can reserve.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum CreditLimit {
     /// The job's own spending limit, `max_credits`. `spent` is what the job has been charged so far. It is 0 if the
     /// amount that could not be reserved is the total for all planned stages, which includes those charges.
@@ -80,7 +81,7 @@ pub enum CreditLimit {
 }
 
 /// Why the hub could not plan a job, reduce it, list its inputs or check one of its results.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum EffectFailure {
     /// The job's files could not be read, used or written.
     Reported(Diagnostic),
@@ -109,7 +110,7 @@ pub enum EffectFailure {
 }
 
 /// Why a task gets no further attempt, although it has no result that counts.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum Abandonment {
     /// The task's last agent reported that it could not run it.
     Reported(Diagnostic),

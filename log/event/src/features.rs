@@ -2,12 +2,13 @@
 
 use alloc::format;
 use alloc::string::String;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A set of adapter versions, such as `command/9`, and task options, such as `command.network`.
 ///
 /// The names are kept in one string, separated by spaces, because the scheduler copies and compares whole sets often.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 #[serde(transparent)]
 pub struct Features(String);
 

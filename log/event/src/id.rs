@@ -3,10 +3,11 @@
 use core::fmt;
 use core::num::ParseIntError;
 use core::str::FromStr;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The 1-based position of an event in the log.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default, Debug)]
 pub struct EventIndex(pub u64);
 
 impl fmt::Display for EventIndex {
@@ -93,7 +94,7 @@ pub type Epoch = u64;
 pub type Term = u64;
 
 /// An agent's right to make one attempt at a shard, written `j1842.17.2`. A result counts only while its lease is live.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct LeaseId {
     pub job: JobId,
     pub shard: ShardIndex,
@@ -154,7 +155,7 @@ impl FromStr for ShardId {
 }
 
 /// Work that is too slow to run while applying events, written `j1842:plan:0`, `j1842:reduce` or `j1842:check`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub enum EffectId {
     /// Split a job's stage into shards.
     Plan { job: JobId, stage: u16 },

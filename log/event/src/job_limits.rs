@@ -6,6 +6,7 @@
 use crate::{Credits, named};
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 named! {
@@ -52,7 +53,7 @@ impl JobLimit {
 }
 
 /// The limits that a job has, with their amounts. Sorted, with each limit at most once.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Limits(pub Vec<(JobLimit, u128)>);
 
 impl Limits {

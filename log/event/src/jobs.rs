@@ -7,10 +7,11 @@ use crate::{DurationMs, Gpus, JobLimit, Limits, Resources, named};
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// What an agent must offer to run a job's shards. CPUs, GPUs, memory and disk space are reserved for each shard.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
     /// 0 means the default of one CPU.
@@ -37,7 +38,7 @@ impl Requirements {
 }
 
 /// The verification mode that the client requested.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 #[serde(from = "StoredVerify")]
 pub enum Verify {
     /// The job does not wait for spot checks.
@@ -58,7 +59,7 @@ impl Verify {
 }
 
 /// The variants of [`Verify`] in the same order, and one that only the jobs of release 0.2 have.
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 enum StoredVerify {
     None,
     Standard,
@@ -82,7 +83,7 @@ impl From<StoredVerify> for Verify {
 }
 
 /// An earlier job of the same project that has to finish before a job is planned.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Dependency {
     pub job: JobId,
     /// The folder in which the dependent job finds this dependency's output files, or `None` if it only waits.
@@ -119,7 +120,7 @@ named! {
 }
 
 /// The group that a job belongs to. Each user has their own groups, so a group never contains another user's job.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobGroup {
     /// The user who submits the job.
     pub owner: UserId,
@@ -127,12 +128,14 @@ pub struct JobGroup {
 }
 
 /// A client submitted a job. The event's index becomes the job's ID.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct JobSubmitted {
     pub project: ProjectId,
+    /// The kind of job, such as `monte_carlo` or `command`.
     pub kind: String,
     /// Version of the adapter that plans, checks and reduces the job.
     pub adapter_version: u16,
+    /// The name that the client has given the job.
     pub name: Option<String>,
     pub group: Option<JobGroup>,
     /// Sorted by key, with unique keys.
@@ -166,7 +169,7 @@ pub struct JobSubmitted {
 }
 
 /// Marks an imported job that has the whole plan of another, but has run only a sample of its tasks.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Recheck {
     pub job: JobId,
     /// The sample in ascending order, each task with the agent that ran it in the other job.
@@ -186,7 +189,7 @@ impl JobSubmitted {
 }
 
 /// A job's first stage is planned and funded, so its shards enter the queue.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobAdmitted {
     pub job: JobId,
     /// The price of the first stage. Each later stage reserves its own.
@@ -194,7 +197,7 @@ pub struct JobAdmitted {
 }
 
 /// A new value for one job setting.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum JobChange {
     Name(Option<String>),
     /// Sets a label, or removes it if the value is `None`.
@@ -231,7 +234,7 @@ impl JobChange {
 }
 
 /// The client updated a job, which may have retired. Settings that are not listed keep their values.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobChanged {
     pub project: ProjectId,
     pub job: JobId,
@@ -241,9 +244,10 @@ pub struct JobChanged {
 }
 
 /// A client asked to cancel a job.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobCancelRequested {
     pub job: JobId,
+    /// The reason that the client has given, if any.
     pub reason: Option<String>,
 }
 
@@ -251,7 +255,7 @@ pub struct JobCancelRequested {
 /// passed.
 ///
 /// The job may have retired, so the event carries what admission needs to know about it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobDeleted {
     pub project: ProjectId,
     pub job: JobId,
@@ -259,7 +263,7 @@ pub struct JobDeleted {
 }
 
 /// A node started slow work for a job, such as planning a stage or building the result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EffectStarted {
     pub effect: EffectId,
     /// 1, or 2 for the retry after a failure.
@@ -268,7 +272,7 @@ pub struct EffectStarted {
 }
 
 /// A node's work for a job, such as planning a stage or building the result, failed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EffectFailed {
     pub effect: EffectId,
     /// The `try_number` of the `effect.started` whose run failed.
@@ -278,7 +282,7 @@ pub struct EffectFailed {
 
 /// Lists some of the files that a job's manifest names or its dependencies provide. The job keeps these blobs from
 /// being deleted, as it does the inputs in its spec.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobInputsListed {
     pub job: JobId,
     pub digests: Vec<Digest>,
@@ -287,7 +291,7 @@ pub struct JobInputsListed {
 }
 
 /// A stage of a job was split into shards.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct StagePlanned {
     pub job: JobId,
     pub stage: u16,
@@ -302,7 +306,7 @@ pub struct StagePlanned {
 }
 
 /// A job's result document was built.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobReduced {
     pub job: JobId,
     /// The `try_number` of the `effect.started` that produced this result.
@@ -316,10 +320,12 @@ pub struct JobReduced {
 }
 
 /// A job finished with a result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobSucceeded {
     pub job: JobId,
+    /// The digest of the result document.
     pub digest: Digest,
+    /// The size of the result document.
     pub bytes: u64,
     /// Number of shards that passed only structural checks and were never recomputed.
     pub structural: u64,
@@ -328,27 +334,28 @@ pub struct JobSucceeded {
 }
 
 /// A job ended with an error.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobFailed {
     pub job: JobId,
     pub failure: Box<crate::Failure>,
 }
 
 /// A job ended because it was cancelled.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobCancelled {
     pub job: JobId,
+    /// Why the job was cancelled, if that is known.
     pub reason: Option<String>,
 }
 
 /// A finished job left the replicated state. Each node keeps its record on disk.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobRetired {
     pub job: JobId,
 }
 
 /// An operator changed the cluster's settings for finished jobs. Those that are `None` keep their values.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct RetentionChanged {
     /// How long after its end a job retires.
     pub retire_after: Option<DurationMs>,

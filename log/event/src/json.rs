@@ -1,8 +1,11 @@
 //! JSON representations of values. The log itself uses the binary encoding.
 
 use crate::{
-    AgentId, Credits, Digest, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Timestamp, TransferId, UserId,
+    AgentId, Credits, Digest, FailureCode, JobId, KeyId, NodeId, ProjectId, ProviderId, Run, Runs, Timestamp,
+    TransferId, UserId,
 };
+use alloc::borrow::Cow;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 macro_rules! string_in_json {
@@ -46,6 +49,44 @@ impl<'de> Deserialize<'de> for Run {
     }
 }
 
+/// Gives each type the JSON Schema of the form that this module writes.
+macro_rules! schemas {
+    ($($type:ident $schema:tt)*) => {$(
+        impl JsonSchema for $type {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($type).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                json_schema!($schema)
+            }
+        }
+    )*};
+}
+
+schemas! {
+    AgentId {"type": "string", "pattern": "^a[0-9]+$", "description": "The agent's ID."}
+    JobId {"type": "string", "pattern": "^j[0-9]+$", "description": "The job's ID."}
+    KeyId {"type": "string", "pattern": "^k[0-9]+$", "description": "The API key's ID."}
+    NodeId {"type": "string", "pattern": "^n[0-9]+$", "description": "The node's ID."}
+    ProjectId {"type": "string", "pattern": "^p[0-9]+$", "description": "The project's ID."}
+    ProviderId {"type": "string", "pattern": "^v[0-9]+$", "description": "The provider's ID."}
+    TransferId {"type": "string", "pattern": "^t[0-9]+$", "description": "A transfer's ID."}
+    UserId {"type": "string", "pattern": "^u[0-9]+$", "description": "The user's ID."}
+    Digest {"type": "string", "pattern": "^blake3:[0-9a-f]{64}$"}
+    Timestamp {"type": "string", "description": "An RFC 3339 timestamp."}
+    Credits {"type": "string", "pattern": "^[0-9]+\\.[0-9]{6}$", "description": "An amount of credits."}
+    FailureCode {"type": "string", "description": "A failure code."}
+    Run {
+        "type": "array", "items": {"type": "integer"}, "minItems": 2, "maxItems": 2,
+        "description": "The numbers of the first and the last shard."
+    }
+    Runs {
+        "type": "array", "items": {"type": "array", "items": {"type": "integer"}, "minItems": 2, "maxItems": 2},
+        "description": "Ranges of shards or tasks. `[[0, 2], [7, 7]]` stands for 0, 1, 2 and 7."
+    }
+}
+
 /// Reads a string for [`named!`](crate::named), whose callers may not have `String` in scope.
 ///
 /// # Errors
@@ -53,6 +94,12 @@ impl<'de> Deserialize<'de> for Run {
 #[doc(hidden)]
 pub fn deserialize_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<alloc::string::String, D::Error> {
     Deserialize::deserialize(deserializer)
+}
+
+/// Returns the schema of a [`named!`](crate::named) enum.
+#[doc(hidden)]
+pub fn schema_of_names(names: &[&str]) -> Schema {
+    json_schema!({"type": "string", "enum": names})
 }
 
 /// Defines a fieldless enum with an `ALL` constant and a `name` method that returns each variant's wire name.
@@ -113,6 +160,16 @@ macro_rules! named {
                     $($type::$value => $name,)*
                     $($type::$unknown => "unknown",)?
                 }
+            }
+        }
+
+        impl $crate::schemars::JsonSchema for $type {
+            fn schema_name() -> $crate::Cow<'static, str> {
+                stringify!($type).into()
+            }
+
+            fn json_schema(_: &mut $crate::schemars::SchemaGenerator) -> $crate::schemars::Schema {
+                $crate::schema_of_names(&[$($name),*])
             }
         }
 

@@ -66,6 +66,10 @@ pub mod unit;
 pub mod verification;
 mod version;
 
+// For `named!`, whose callers may not have these in scope.
+#[doc(hidden)]
+pub use {alloc::borrow::Cow, schemars};
+
 pub use agents::*;
 pub use batch::{EventBatch, Fact, RequestOrigin, RulesVersion};
 pub use chain::Head;
@@ -80,7 +84,7 @@ pub use gpu::{GpuLoad, GpuSet, Gpus};
 pub use id::*;
 pub use job_limits::{JobLimit, LimitUnit, Limits};
 pub use jobs::*;
-pub use json::deserialize_name;
+pub use json::{deserialize_name, schema_of_names};
 pub use ledger::*;
 pub use lineage::*;
 pub use outages::*;

@@ -2,14 +2,15 @@
 
 use crate::{AgentId, EventIndex, JobId};
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A hash of a program. When a machine is outvoted, only its results of the same program are recalled.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ProgramId(pub u64);
 
 /// The results of one job that rest on one agent's word.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Contribution {
     pub agent: AgentId,
     pub source: JobId,
@@ -22,7 +23,7 @@ pub struct Contribution {
 
 /// Names the agents behind what a job takes from earlier jobs. It precedes the plan or the addition that takes it,
 /// and adds to what has been recorded.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct LineageRecorded {
     pub job: JobId,
     /// The contributions to the rows that the job reuses.

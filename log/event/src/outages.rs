@@ -1,31 +1,32 @@
 //! Events about outages of the hub itself: stalls, lost contact with agents, and full or unavailable storage.
 
 use crate::{NodeId, named};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The leader is working again after a stall. As after an election, the time since the last batch counts against no
 /// lease.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeaderResumed {
     pub node: NodeId,
 }
 
 /// Records the clocks in an otherwise idle log, because the date has jumped or timers are running.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClockRead {
     pub node: NodeId,
 }
 
 /// The hub has lost all of its agents at once, which is probably its own fault. No lease expires until
 /// `LeasesResumed`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeasesPaused {
     /// The number of lost agents that have work.
     pub missing: u64,
 }
 
 /// Leases can expire again, because the lost agents have reconnected or the time allowed for that has passed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeasesResumed {
     /// The number of agents with work that are still lost.
     pub missing: u64,
@@ -57,7 +58,7 @@ impl StorageFault {
 
 /// A fault of the cluster's storage has begun, changed or ended. The duration of a fault does not count against any
 /// attempt's timeout.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct StorageChanged {
     pub fault: Option<StorageFault>,
 }

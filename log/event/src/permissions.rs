@@ -55,6 +55,7 @@ permissions! {
     ReadProject "read-project" "see the project's settings": AnyKey;
     ListUsers "list-users" "list the project's users": Key(JobsRead), Key(ClusterAdmin);
     ReadJobs "read-jobs" "see jobs and their results": Key(JobsRead);
+    ReadOutputs "read-outputs" "read the logs, files, values and variables of tasks": Key(JobsRead);
     ReadEvents "read-events" "read events": Key(JobsRead), Key(AuditRead), Provider;
     PlanJobs "plan-jobs" "plan a job": Key(JobsRead), Key(JobsWrite);
     SubmitJobs "submit-jobs" "submit a job": Key(JobsWrite);
@@ -71,7 +72,7 @@ permissions! {
     ManageUsers "manage-users" "add, change or remove users": Admin(JobsWrite), Key(ClusterAdmin);
     SetPolicy "set-policy" "set the project's retention or providers, or clear an outvoted agent": Admin(JobsWrite), Key(ClusterAdmin);
 
-    InspectAgents "inspect-agents" "see providers, tokens and the details of agents": Key(AgentsAdmin), Key(ClusterAdmin), Provider;
+    InspectAgents "inspect-agents" "see providers, tokens and the details of agents": Key(AgentsAdmin), Key(ClusterAdmin), Key(AuditRead), Provider;
     ManageAgents "manage-agents" "manage tokens, run pools, drain agents or request payouts": Key(AgentsAdmin), Provider;
     ControlTrust "control-trust" "add providers or anchors, or change an agent's trust level": Key(AgentsAdmin);
     ReadVerification "read-verification" "see how results are verified": Key(AgentsAdmin), Key(ClusterAdmin), Key(AuditRead);
@@ -84,6 +85,26 @@ impl Permission {
     /// Returns the permission with this name, if there is one.
     pub fn named(name: &str) -> Option<Permission> {
         Permission::ALL.into_iter().find(|permission| permission.name() == name)
+    }
+
+    /// Returns whether a key with `audit:read` that has this permission has it in every project. These permissions
+    /// change nothing, and show no files, logs or variables.
+    pub fn is_for_auditors(self) -> bool {
+        use Permission::*;
+        matches!(
+            self,
+            ReadProject
+                | ListUsers
+                | ReadJobs
+                | ReadEvents
+                | ReadLedger
+                | ReadStatements
+                | ListAgents
+                | InspectAgents
+                | ReadVerification
+                | ReadLog
+                | ObserveCluster
+        )
     }
 
     /// Returns the scopes that can grant this permission. A user's key needs one of them, and may also need a role or

@@ -5,10 +5,11 @@
 use crate::{CommandConsent, Digest, DurationMs, EventIndex, ProviderId, named};
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A pool's settings. Properties of its machines that are not set here are learned from its agents.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct PoolSpec {
     /// The user and host of the process that runs the pool.
     pub runner: String,
@@ -36,7 +37,7 @@ pub struct PoolSpec {
 }
 
 /// The process that runs a pool has reported its state. Only polls that change something are recorded.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct PoolPolled {
     pub provider: ProviderId,
     pub name: String,
@@ -65,26 +66,26 @@ impl PoolPolled {
 }
 
 /// A pool has started or stopped holding back its machines because other pools' pending machines will cover the work.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PoolDeferred {
     pub pool: EventIndex,
     pub is_deferring: bool,
 }
 
 /// The process that runs a pool has stopped polling the hub.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PoolLost {
     pub pool: EventIndex,
 }
 
 /// A pool that has long been silent leaves the state, with the tokens of its machines.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PoolForgotten {
     pub pool: EventIndex,
 }
 
 /// A pool is to start a machine. The event also creates the single-use token of the machine's agent.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct MachineRequested {
     pub pool: EventIndex,
     pub token_digest: Digest,
@@ -105,7 +106,7 @@ named! {
 }
 
 /// A machine and its token leave the state.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct MachineEnded {
     pub pool: EventIndex,
     pub machine: EventIndex,

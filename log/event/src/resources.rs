@@ -1,5 +1,6 @@
 //! Amounts of hardware: what an agent offers, and what a running shard reserves.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// CPUs, memory, GPUs and disk space.
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// assert_eq!(machine.count_of(shard), 3);
 /// assert_eq!(machine.minus(shard.times(3)).memory_bytes, 2 << 30);
 /// ```
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Resources {
     pub cpus: u32,
     pub memory_bytes: u64,

@@ -5,10 +5,11 @@ use crate::id::{AgentId, AttemptNumber, Epoch, JobId, LeaseId};
 use crate::named;
 use crate::runs::Runs;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The outcome of the structural checks that a node runs on each incoming result.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Checks {
     /// One bit for each failed check; 0 if all passed.
     pub bits: u32,
@@ -17,7 +18,7 @@ pub struct Checks {
 /// What has become of a result's *attachment*: the small logs, files and values that its agent has sent with it.
 ///
 /// The agent signs a result that names the attachment as if it were a blob. The task's row names this place instead.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum Place {
     /// It starts at this byte of a blob, which has been recorded as a [pack](crate::BlobRecorded::is_pack) of the job.
     Packed { pack: Digest, offset: u64 },
@@ -26,7 +27,7 @@ pub enum Place {
 }
 
 /// A run of identical results for consecutive shards.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultRun {
     pub count: u32,
     pub digest: Digest,
@@ -40,8 +41,8 @@ pub struct ResultRun {
     pub question: Option<Digest>,
 }
 
-/// Results from one agent for one job that share an attempt number and a check outcome.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+/// An agent delivered results. They are for one job, and share an attempt number and the outcome of their checks.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultReceived {
     pub job: JobId,
     pub agent: AgentId,
@@ -52,6 +53,7 @@ pub struct ResultReceived {
     pub position: u64,
     /// The results, in the order of `shards`.
     pub results: Vec<ResultRun>,
+    /// The outcome of the structural checks, which test a result's form but not whether it is right.
     pub checks: Checks,
 }
 
@@ -66,12 +68,13 @@ named! {
 }
 
 /// The hub accepted an agent's results, which ends their leases.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultAccepted {
     pub job: JobId,
     pub agent: AgentId,
     pub attempt: AttemptNumber,
     pub shards: Runs,
+    /// `structural` if the results count towards the job, or `recomputed` if they are spot checks.
     pub class: Class,
 }
 
@@ -86,24 +89,25 @@ named! {
 }
 
 /// The hub rejected an agent's results.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultRejected {
     pub job: JobId,
     pub agent: AgentId,
     pub attempt: AttemptNumber,
     pub shards: Runs,
+    /// Why the results were rejected.
     pub code: ResultRejection,
 }
 
 /// An agent signed the hash chain of its results up to position `upto`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultsSigned {
     pub agent: AgentId,
     /// The last position of the agent's result chain that the signature covers.
     pub upto: u64,
     /// The hash of the agent's result chain at position `upto`.
     pub head: [u8; 32],
-    /// Ed25519 signature of [`crate::signing::message`], in two halves.
+    /// The agent's Ed25519 signature of its ID, `upto` and `head`.
     pub signature: [[u8; 32]; 2],
 }
 

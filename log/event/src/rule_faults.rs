@@ -3,6 +3,7 @@
 use crate::{JobId, NodeId};
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 crate::named! {
@@ -37,7 +38,7 @@ crate::named! {
 }
 
 /// The rules panicked on the leader, which discarded the batch that it was deriving.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct RulesFaulted {
     pub node: NodeId,
     /// The panic's message.

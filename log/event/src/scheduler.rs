@@ -10,6 +10,7 @@ use crate::runs::Runs;
 use crate::time::{DurationMs, Timestamp};
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 named! {
@@ -31,13 +32,15 @@ impl Role {
 }
 
 /// The scheduler leased shards to an agent.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardAssigned {
     pub job: JobId,
     pub agent: AgentId,
     pub epoch: Epoch,
     pub shards: Runs,
     pub attempt: AttemptNumber,
+    /// `work` for an ordinary attempt, and `speculative` for a second one that races a slow one. `spot_check` and `anchor`
+    /// compute another agent's result again.
     pub role: Role,
     /// When the leases expire unless they are renewed.
     pub deadline: Timestamp,
@@ -49,13 +52,13 @@ pub struct ShardAssigned {
 ///
 /// No limit may starve any work. Simulations record this event to establish that on a small cluster; the API has no
 /// route for it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SearchesLimited {
     pub limit: u16,
 }
 
 /// An agent is still working on leases that are past half of their term, so they get a new term.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeasesRenewed {
     pub agent: AgentId,
     pub epoch: Epoch,
@@ -64,7 +67,7 @@ pub struct LeasesRenewed {
 }
 
 /// Leases reached their deadline without a result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeaseExpired {
     pub job: JobId,
     pub agent: AgentId,
@@ -91,17 +94,18 @@ named! {
 }
 
 /// The hub took leases back from an agent.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeaseRevoked {
     pub job: JobId,
     pub agent: AgentId,
     pub shards: Runs,
     pub attempt: AttemptNumber,
+    /// Why the hub took the leases back.
     pub reason: RevokeReason,
 }
 
 /// The scheduler asks an agent to hand a task back unless it has started. The lease stays live until the agent does so.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct MoveRequested {
     pub job: JobId,
     pub agent: AgentId,
@@ -119,7 +123,7 @@ impl MoveRequested {
 }
 
 /// An operator changed the scheduler's settings.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SchedulingChanged {
     /// How long a task of someone below their fair share may wait before other tasks are stopped for it. `None` turns
     /// preemption off.
@@ -132,7 +136,7 @@ impl SchedulingChanged {
 
 /// The scheduler tells an agent to stop a task, so that someone else gets their fair share. The lease stays live until
 /// the agent delivers the task's result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PreemptionOrdered {
     pub job: JobId,
     pub agent: AgentId,
@@ -152,7 +156,7 @@ impl PreemptionOrdered {
 }
 
 /// Diagnostic output of a failed attempt. The matching `shard.reported_failed` follows immediately.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptLogged {
     pub job: JobId,
     pub agent: AgentId,
@@ -171,13 +175,14 @@ impl AttemptLogged {
 }
 
 /// An agent reported that it could not compute some shards.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardReportedFailed {
     pub job: JobId,
     pub agent: AgentId,
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shards: Runs,
+    /// The failure code that the agent has reported.
     pub code: FailureCode,
     /// The agent's promise that these tasks have not started, and never will under this lease. Only that lets a task
     /// which runs in place be attempted again.
@@ -185,17 +190,18 @@ pub struct ShardReportedFailed {
 }
 
 /// Shards went back into the queue for another attempt.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardRequeued {
     pub job: JobId,
     pub shards: Runs,
+    /// How the last attempt ended.
     pub reason: RequeueReason,
     /// The attempt that ended. For recalled shards, the job's highest attempt number so far.
     pub attempt: AttemptNumber,
 }
 
 /// A task that has just been requeued gets no further attempt. It counts as failed, and its job goes on.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardAbandoned {
     pub job: JobId,
     /// The agent of the last attempt.
@@ -205,7 +211,7 @@ pub struct ShardAbandoned {
 }
 
 /// A job has set an agent aside, because its tasks fail there while another agent can run them.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentExcluded {
     pub job: JobId,
     pub agent: AgentId,
@@ -216,14 +222,14 @@ pub struct AgentExcluded {
 }
 
 /// An agent's exclusion from a job is over: its time is up, or the job cannot go on without it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentReadmitted {
     pub job: JobId,
     pub agent: AgentId,
 }
 
 /// The partial result of a running attempt.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CheckpointReceived {
     pub job: JobId,
     pub agent: AgentId,
@@ -242,7 +248,7 @@ pub struct CheckpointReceived {
 }
 
 /// The shard's next attempt resumes from a checkpoint, which becomes part of the result.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardResumed {
     pub job: JobId,
     pub shard: ShardIndex,

@@ -5,6 +5,7 @@ use crate::{
 };
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 named! {
@@ -42,7 +43,7 @@ pub fn build_memory_bytes(task_memory_bytes: u64) -> u64 {
 }
 
 /// An agent's report on one of its attempts.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptStatus {
     pub lease: LeaseId,
     pub phase: Phase,
@@ -55,7 +56,7 @@ pub struct AttemptStatus {
 }
 
 /// Attempts have entered another phase, or have shortened their batch. Short attempts end before they are observed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptsObserved {
     pub agent: AgentId,
     pub epoch: Epoch,
@@ -63,7 +64,7 @@ pub struct AttemptsObserved {
 }
 
 /// An agent has delivered the logs of an attempt whose lease the hub had ended. This changes no outcome and no charge.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptSalvaged {
     pub job: JobId,
     pub agent: AgentId,
@@ -81,7 +82,7 @@ impl AttemptSalvaged {
 }
 
 /// An agent is stopping a task that may save a checkpoint, and will say with [`AttemptSalvaged`] whether it has.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptSaving {
     pub job: JobId,
     pub agent: AgentId,
@@ -98,7 +99,7 @@ impl AttemptSaving {
 
 /// Lists checkpoints that a retry takes over from the dependency that it [resumes](crate::Dependency::resumes). A long
 /// list is split over several such events, called parts, which all precede the job's plan.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TasksResumed {
     pub job: JobId,
     /// The checkpoints, in ascending order of tasks across all parts.
@@ -116,7 +117,7 @@ impl TasksResumed {
 }
 
 /// The state that a task has saved.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TaskCheckpoint {
     pub task: ShardIndex,
     pub digest: Digest,
@@ -126,7 +127,7 @@ pub struct TaskCheckpoint {
 }
 
 /// A client has added tasks to an open job.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TasksAdded {
     pub job: JobId,
     /// The number of the first task, which identifies the addition. It must equal the job's number of tasks so far.
@@ -141,14 +142,14 @@ pub struct TasksAdded {
 }
 
 /// A client wants some tasks cancelled. Those that finish first keep their outcome.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TasksCancelRequested {
     pub job: JobId,
     pub tasks: Runs,
 }
 
 /// Tasks were cancelled at their client's request.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TasksCancelled {
     pub job: JobId,
     pub tasks: Runs,
@@ -156,7 +157,7 @@ pub struct TasksCancelled {
 
 /// The verdict on a task whose result had to be checked on another agent. It bears on nothing outside the job's
 /// project.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TaskSettled {
     pub job: JobId,
     pub task: ShardIndex,
@@ -170,7 +171,7 @@ pub struct TaskSettled {
 
 /// Lists results that a job takes over from the dependency that it [reuses](crate::Dependency::reuse). A long list is
 /// split over several such events, called parts, which all precede the job's plan.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct TasksReused {
     pub job: JobId,
     /// The reused tasks, in ascending order across all parts.
@@ -189,7 +190,7 @@ impl TasksReused {
 }
 
 /// Consecutive tasks that have the results of consecutive tasks of an earlier job.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ReusedRange {
     pub tasks: Run,
     /// The origin of the first task's result.
@@ -197,7 +198,7 @@ pub struct ReusedRange {
 }
 
 /// Where a reused result comes from.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct RowOrigin {
     /// The job that ran the task, however often the result has been reused since.
     pub job: JobId,
@@ -216,7 +217,7 @@ impl RowOrigin {
 }
 
 /// Tasks that cannot be reused, for the same reason.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ChangedTasks {
     pub change: TaskChange,
     /// For [`TaskChange::Input`], the first path that differs. `None` if the tasks have too many different ones.

@@ -7,11 +7,13 @@ use crate::time::{DurationMs, Timestamp};
 use crate::unit::Credits;
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A project was created. The event's index becomes the project's ID.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectCreated {
+    /// The project's first name. It can be renamed later.
     pub name: String,
     /// Maximum credits reserved at any one time.
     pub quota: Option<Credits>,
@@ -20,7 +22,7 @@ pub struct ProjectCreated {
 }
 
 /// Changes a project's settings. Where a field is `None`, the setting is kept.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectChanged {
     pub project: ProjectId,
     pub name: Option<String>,
@@ -31,7 +33,7 @@ pub struct ProjectChanged {
 }
 
 /// A project's limits. Where a field is `None`, the hub's default applies, if there is one.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Quota {
     /// Credits reserved at any one time.
     pub credits: Option<Credits>,
@@ -50,7 +52,7 @@ pub struct Quota {
 }
 
 /// Replaces a project's entire quota.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct QuotaSet {
     pub project: ProjectId,
     pub quota: Quota,
@@ -59,7 +61,7 @@ pub struct QuotaSet {
 }
 
 /// Sets how long a project keeps its finished jobs and unused uploads.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectRetentionSet {
     pub project: ProjectId,
     /// `None` for no limit of the project's own.
@@ -67,7 +69,7 @@ pub struct ProjectRetentionSet {
 }
 
 /// Allows a provider's agents to run a project's own programs, or withdraws that consent, also from unfinished jobs.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectConsentSet {
     pub project: ProjectId,
     pub provider: ProviderId,
@@ -75,15 +77,15 @@ pub struct ProjectConsentSet {
 }
 
 /// Allows a provider's agents to run a user's jobs in place, and so to get their environment, or withdraws that consent.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct UserConsentSet {
     pub user: UserId,
     pub provider: ProviderId,
     pub is_allowed: bool,
 }
 
-/// Closes a project and revokes its API keys. Its jobs and blobs expire at once.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+/// A project was deleted, and its API keys were revoked. Its jobs and blobs expire at once.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectDeleted {
     pub project: ProjectId,
     /// The project's available credits, which return to `equity:issued`.
@@ -107,6 +109,8 @@ named! {
 impl Scope {
     /// The scopes that reach no further than one project. The others are for operators.
     pub const OF_PROJECT: [Scope; 4] = [Scope::JobsRead, Scope::JobsWrite, Scope::Blobs, Scope::LedgerRead];
+    /// The scopes of an auditor, whose key belongs to no project.
+    pub const OF_AUDITOR: [Scope; 3] = [Scope::JobsRead, Scope::LedgerRead, Scope::AuditRead];
 
     /// Returns the scope with this name, if there is one.
     pub fn named(name: &str) -> Option<Scope> {
@@ -126,7 +130,7 @@ named! {
 }
 
 /// Renames a user or changes their role. Where a field is `None`, the setting is kept.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct UserChanged {
     pub user: UserId,
     pub name: Option<String>,
@@ -134,13 +138,13 @@ pub struct UserChanged {
 }
 
 /// Revokes a user's keys and the invitations that they have issued. Their unfinished jobs are then cancelled.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct UserRemoved {
     pub user: UserId,
 }
 
 /// Turns an invitation into an ordinary key, which has a new secret and does not expire.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct InvitationAccepted {
     pub key: KeyId,
     /// The digest of the new secret.
@@ -148,7 +152,7 @@ pub struct InvitationAccepted {
 }
 
 /// An API key or an invitation was created.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct KeyCreated {
     pub label: String,
     /// The user who gets the key. If this is `None` and the key is not a provider key, a new user is created, named
@@ -170,13 +174,13 @@ pub struct KeyCreated {
 }
 
 /// An API key was revoked.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct KeyRevoked {
     pub key: KeyId,
 }
 
 /// The cluster stores a blob. The same blob may be recorded again, for example to name it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct BlobRecorded {
     pub project: ProjectId,
     pub digest: Digest,
@@ -203,14 +207,14 @@ pub struct BlobRecorded {
 }
 
 /// Deletes an upload that no job holds. If no API key caused the event, the upload's retention period has passed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct BlobDeleted {
     pub project: ProjectId,
     pub digest: Digest,
 }
 
 /// A client will use these blobs in its next job instead of uploading them again. Each counts as an implicit upload.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct BlobsClaimed {
     pub project: ProjectId,
     pub digests: Vec<Digest>,

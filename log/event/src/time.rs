@@ -1,6 +1,7 @@
 //! The two clocks that the log records: the date and the elapsed time. The replicated state depends on no others.
 
 use core::fmt;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A date, in milliseconds since the Unix epoch. Displayed as RFC 3339 in UTC.
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Timestamp(pub u64);
 
 /// A duration in milliseconds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default, Debug)]
 pub struct DurationMs(pub u64);
 
 impl Timestamp {

@@ -5,10 +5,11 @@ use crate::named;
 use crate::runs::Runs;
 use alloc::string::String;
 use alloc::vec::Vec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Results selected for recomputation by other agents.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+/// Results were selected for a spot check, in which another agent computes them again.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SpotCheckChosen {
     pub job: JobId,
     /// The agent that computed the results.
@@ -29,22 +30,23 @@ named! {
 }
 
 /// Spot checks that ended without a verdict. The results are kept but remain unverified.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SpotCheckAbandoned {
     pub job: JobId,
     pub shards: Runs,
+    /// `no_agent` if no independent agent could run them, or `unanswered` if none returned a result.
     pub reason: AbandonReason,
 }
 
 /// A job was about to fail in a way that these unconfirmed results may have caused, so they are spot-checked first.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultsDoubted {
     pub job: JobId,
     pub shards: Runs,
 }
 
 /// Another agent reproduced the results.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardVerified {
     pub job: JobId,
     /// The attempt that produced the results.
@@ -55,14 +57,14 @@ pub struct ShardVerified {
 }
 
 /// An administrator lets an outvoted agent have a project's unchecked work again. Its recalled results stay recalled.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentCleared {
     pub project: ProjectId,
     pub agent: AgentId,
 }
 
 /// An agent's result was proven wrong.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentProvenWrong {
     pub agent: AgentId,
     pub job: JobId,
@@ -126,7 +128,7 @@ impl TrustReason {
 }
 
 /// An operator asks to quarantine an agent, release it to probation, or remove it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TrustLevelRequested {
     pub agent: AgentId,
     pub to: TrustLevel,
@@ -141,14 +143,15 @@ pub struct TrustLevelRequested {
 }
 
 /// An agent was quarantined, so all of its further results are recomputed.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentQuarantined {
     pub agent: AgentId,
+    /// Why the agent was quarantined.
     pub reason: TrustReason,
 }
 
 /// The agent's trust level was raised.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentReleased {
     pub agent: AgentId,
     pub to: TrustLevel,
@@ -156,14 +159,15 @@ pub struct AgentReleased {
 }
 
 /// The agent is permanently barred from the cluster.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentRemoved {
     pub agent: AgentId,
+    /// Why the agent was removed.
     pub reason: TrustReason,
 }
 
 /// The outcome of recomputing recalled results on which later stages had already been planned.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct StagesCompared {
     pub job: JobId,
     /// The first stage whose results changed, or `None` if the recalled results were correct. Every later stage is
@@ -173,7 +177,7 @@ pub struct StagesCompared {
 
 /// These shards keep failing, but were planned from recalled results. Instead of failing, the job skips them and
 /// treats the recalled stage as changed; see [`StagesCompared`].
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardSkipped {
     pub job: JobId,
     pub shards: Runs,

@@ -2,6 +2,7 @@
 
 use alloc::string::String;
 use core::fmt;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// A non-negative amount in micro-credits (10⁻⁶ credits).
@@ -12,7 +13,7 @@ pub struct Credits(pub u128);
 pub const CREDITS_MAX: Credits = Credits(1 << 100);
 
 /// An exact fraction: a price, or a share of a charge.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Rate {
     pub num: u64,
     /// Non-zero in every admitted event.

@@ -3,6 +3,7 @@
 use crate::named;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 named! {
@@ -51,7 +52,7 @@ impl VerificationSetting {
 }
 
 /// An operator changed some settings. The others keep their values.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct VerificationChanged {
     /// Sorted in the order of [`VerificationSetting::ALL`], without duplicates.
     pub settings: Vec<(VerificationSetting, u32)>,

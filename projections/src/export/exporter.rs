@@ -57,7 +57,8 @@ impl Exporter {
         // The closure runs after each event has been applied, and sees the state at that point.
         world.fold_observed(recorded, adapters, |index, by, event, metadata, world| {
             if range.contains(&index) {
-                events.push(render(EventPlace::of(index, batch), by, event, Some(metadata), world));
+                let rendered = render(EventPlace::of(index, batch), by, event, Some(metadata), world);
+                events.push(Exported { chain: Some((batch.expected.digest, recorded.head.digest)), ..rendered });
             }
         })?;
         let Some(last) = events.last_mut() else { return Ok(()) };

@@ -8,6 +8,7 @@ mod exporter;
 pub use exporter::{Exporter, Trailer};
 pub use forge_contract::export::{EventData, EventPlace, Exported};
 
+use crate::ledger::Account;
 use crate::world::{EventMetadata, World, job_of};
 use alloc::string::{String, ToString};
 use forge_contract::export::{Context, LedgerPosting};
@@ -36,6 +37,8 @@ pub fn render(
         Some(meta) => meta.entries.clone(),
         None => world.ledger.entries_of(event).unwrap_or_default(),
     };
+    let is_of_project = |account: Account| matches!(account, Account::ProjectAvailable(_) | Account::JobEscrow(_));
+    let cost = entries.iter().filter(|entry| is_of_project(entry.account)).map(|entry| -entry.amount).sum();
     let entries =
         entries.iter().map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) });
     // `Context` has the derived values that the published fields need besides the event itself.
@@ -43,6 +46,7 @@ pub fn render(
         index: place.index,
         idempotency: by.and_then(|by| by.idempotency),
         entries: entries.collect(),
+        cost,
         // The transfer that reserved the job's credits.
         hold: job.and_then(|job| job.funding).map(|funding| funding.transfer),
         shard_count: job.map_or(0, |job| job.shard_count),
@@ -71,8 +75,9 @@ pub fn render(
         cause: meta.and_then(|m| m.cause),
         causes: meta.map(|m| m.causes.clone()).unwrap_or_default(),
         by: by.copied(),
-        // The `Exporter` sets the head of the hash chain on the last event of each batch.
+        // The `Exporter` sets these two.
         head: None,
+        chain: None,
         data: EventData::of(event, &context),
     }
 }

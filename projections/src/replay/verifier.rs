@@ -53,6 +53,7 @@ use super::difference;
 use super::recheck::{Rechecker, UnsignedResults};
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
+use crate::export::{Exported, Exporter};
 use crate::rules::{Agenda, Incompatible, RecordedBatch, check_compatible};
 use crate::world::{RetiredChange, World};
 use alloc::string::{String, ToString};
@@ -127,7 +128,16 @@ pub struct Verifier<'a> {
     /// How far the files have repeated earlier batches, while they have yet to reach the verified head.
     overlap: Option<Head>,
     unsigned: UnsignedResults,
+    export: Option<Export<'a>>,
     report: Report,
+}
+
+/// Where the events of the batches that pass are sent.
+struct Export<'a> {
+    exporter: &'a mut Exporter,
+    write: &'a mut dyn FnMut(Exported),
+    /// A second state, which applies a batch only once it has passed.
+    world: World,
 }
 
 /// A fault's code, its event unless that is the first of the batch, and a message.
@@ -170,6 +180,7 @@ impl<'a> Verifier<'a> {
             offset: 0,
             overlap: None,
             unsigned: UnsignedResults::new(),
+            export: None,
             report: Report::default(),
         }
     }
@@ -188,6 +199,12 @@ impl<'a> Verifier<'a> {
     /// Keeps the result digests of retired jobs for [`Report::replay_json`], which takes memory for each.
     pub fn keep_results(&mut self) {
         self.report.retired_results.get_or_insert_default();
+    }
+
+    /// Passes each event that this build can decode to `write`, once its batch has been checked. That takes a second
+    /// copy of the state.
+    pub fn export_to(&mut self, exporter: &'a mut Exporter, write: &'a mut dyn FnMut(Exported)) {
+        self.export = Some(Export { exporter, write, world: World::default() });
     }
 
     /// Replays the next file, and returns whether another could follow: there is no fault, and `until` is still ahead.
@@ -419,11 +436,19 @@ impl<'a> Verifier<'a> {
         if batch.elapsed < self.report.world.elapsed() {
             return Err((FaultCode::Chain, None, "the elapsed time goes backwards".into()));
         }
+        // The verifier's state has skipped ahead if it was loaded from a snapshot.
+        if let Some(export) = self.export.as_mut().filter(|export| export.world.head != batch.expected) {
+            export.world = self.report.world.clone();
+        }
+        let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
         if check == Check::Derived {
             self.derive(step, &batch, &spans)?;
         } else {
-            let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
             self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
+        }
+        if let Some(Export { exporter, write, world }) = &mut self.export {
+            exporter.fold(world, recorded, self.adapters).map_err(|error| incompatible(&error))?;
+            exporter.take().into_iter().for_each(write);
         }
         // A `state.rooted` event has the digests of the state, so the first one confirms the snapshot that the replay
         // started from.

@@ -34,7 +34,9 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
         return provider_keys::authorise(provider, &fact.event, &world.agents);
     }
     if let Some(Target { name, project, owner }) = target_of(world, &fact.event) {
-        ensure(key.sees(project), || Rejection::not_found(&name))?;
+        // An auditor's invitation belongs to no project, and still has to reach itself.
+        let is_own_invitation = matches!(&fact.event, Event::InvitationAccepted(e) if e.key == id);
+        ensure(is_own_invitation || key.sees(project), || Rejection::not_found(&name))?;
         ensure(reach == Reach::Everything || owner == key.user, || world.not_own(permission, &name, owner))?;
     }
     match escalation(world, key, &fact.event, at) {

@@ -61,13 +61,14 @@ fn every_event_of_a_job_names_it_in_its_data() {
 
 /// Whether `hub/docs/reference/stability.md` promises to keep the `data` of this event type.
 fn is_stable(name: &str) -> bool {
-    ["credit", "payout.", "prices."].iter().any(|prefix| name.starts_with(prefix))
-        || matches!(name, "project.deleted" | "job.submitted" | "job.succeeded" | "job.failed" | "job.cancelled")
+    forge_api::catalogue::types().iter().any(|event| event.name == name && event.is_stable)
 }
 
 /// Adds the path and the JSON type of every value within `value`, such as `data.entries[].amount: string`.
 fn add_shape(path: &str, value: &Value, shape: &mut BTreeSet<String>) {
     let kind = match value {
+        // The request has the fields of its kind, which the description of the REST API covers.
+        Value::Object(_) if path.ends_with("body_json") => "object",
         Value::Object(fields) => {
             fields.iter().for_each(|(name, field)| add_shape(&format!("{path}.{name}"), field, shape));
             "object"

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The letters of the callers who can authenticate. The table explains them.
-const AUTHENTICATED: &str = "ocaspiO";
+const AUTHENTICATED: &str = "ocaspiAO";
 
 struct Row {
     allowed: String,
@@ -74,6 +74,13 @@ async fn earn(cluster: &LocalCluster, provider: &str) {
     until_true("the provider has earnings", has_earned).await;
 }
 
+async fn join_as_auditor(operator: &Client) -> Client {
+    let invitation = operator.post("/v1/invitations", json!({"name": "auditor", "auditor": true})).await;
+    let invited = operator.with_key(&invitation.is(201).text("key"));
+    let accepted = invited.post("/v1/invitations/accept", json!({"secret": "a".repeat(64)})).await;
+    operator.with_key(&accepted.is(200).text("key"))
+}
+
 struct Team {
     cluster: LocalCluster,
     callers: BTreeMap<char, Client>,
@@ -105,6 +112,7 @@ impl Team {
             ('i', invite(&operator, "invited", "admin").await),
             ('r', join(&operator, "removed", "admin").await),
             ('n', operator.with_key("")),
+            ('A', join_as_auditor(&operator).await),
             ('O', operator.clone()),
         ]);
         operator.delete("/v1/users/removed").await.is(200);
@@ -233,6 +241,8 @@ async fn every_operation_admits_exactly_the_callers_in_its_row() {
             None => rows.push(Row::parse(line)),
         }
     }
+    let is_write = |row: &&Row| row.method != Method::GET && !["/login", "/settings"].contains(&row.path.as_str());
+    assert!(rows.iter().filter(is_write).all(|row| !row.allowed.contains('A')), "an auditor may change nothing");
     let mut team = Team::start(recipes).await;
     let routes = routes(&team.cluster.client()).await;
     let covered = BTreeSet::from_iter(rows.iter().map(|row| row.route(&routes).expect(&row.path).clone()));

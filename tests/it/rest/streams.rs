@@ -176,13 +176,9 @@ async fn log_entries_exports_and_events_agree() {
     let text = String::from_utf8(export.bytes.to_vec()).expect("UTF-8");
     let lines: Vec<Value> = text.lines().map(|l| serde_json::from_str(l).expect("JSON")).collect();
     let page = client.get("/v1/log?limit=500").await.is(200).json();
-    for (mut entry, line) in page["data"].as_array().expect("entries").iter().cloned().zip(&lines) {
-        let object = entry.as_object_mut().expect("an object");
-        assert!(
-            object.remove("hash").is_some() && object.remove("previous_hash").is_some(),
-            "the entry has no hashes: {object:?}"
-        );
-        assert_eq!(&entry, line);
+    for (entry, line) in page["data"].as_array().expect("entries").iter().zip(&lines) {
+        assert!(entry["hash"].is_string() && entry["previous_hash"].is_string(), "the entry has no hashes: {entry}");
+        assert_eq!(entry, line);
     }
     let accrued = lines.iter().find(|l| l["type"] == "credit.accrued").expect("an accrual");
     let one = client.get(&format!("/v1/log?from={}&limit=1", accrued["index"])).await.is(200).json()["data"][0].take();

@@ -26,7 +26,7 @@ pub struct Global {
     /// Path to the cluster's CA certificate, in PEM format (overrides the context)
     #[arg(long, global = true, env = "FORGE_CA", help_heading = GLOBAL)]
     pub ca: Option<String>,
-    /// Act on behalf of another project, given by ID or name (requires cluster:admin)
+    /// Act on behalf of another project, given by ID or name (for operators and auditors)
     #[arg(long, global = true, value_name = "PROJECT", help_heading = GLOBAL)]
     pub in_project: Option<String>,
     /// Query a past state: an event index, a timestamp, a date, or a duration such as 2h (two hours ago)

@@ -1,13 +1,14 @@
 //! `forge audit ……`, except the offline commands in `local/offline.rs`.
 
 use super::export::export;
-use super::prune;
+use super::{follow, prune};
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output::{self, Column, Format, field};
+use crate::terminal::output::{self, Column, Format, column, field, join};
 use clap::{Args, Subcommand};
 use forge_api::event::LogEntry;
+use forge_api::event_text::describe;
 use forge_api::page::LIMIT_MAX;
 use forge_client::{Body, path};
 use forge_event::Digest;
@@ -48,6 +49,8 @@ pub struct Events {
 pub enum Verb {
     /// Show or follow the events of the log
     Events(Events),
+    /// Run a command for each new event, such as a script that calls a webhook
+    Follow(follow::Follow),
     /// Export the log to a file: an archive for `forge audit verify`, or JSON with `-o ndjson`
     #[command(after_help = "Examples:
   forge audit export all.forge
@@ -73,6 +76,7 @@ pub enum Verb {
   forge audit verify all.forge -o json
   forge audit verify all.forge --receipt j1842.receipt.json --ca ca.pem
   forge audit verify all.forge --results --to-event 18442
+  forge audit verify all.forge --write-json all.ndjson
   forge audit verify /mnt/audit/forge/*.forge rest.forge --head blake3:41c7…")]
     Verify {
         /// Exports from `forge audit export` or `forge audit prune`, each continuing the previous one
@@ -90,6 +94,9 @@ pub enum Verb {
         /// Stop after the batch that contains this event
         #[arg(long, value_name = "INDEX", conflicts_with = "head")]
         to_event: Option<u64>,
+        /// Write the verified events to this file, as one line of JSON each, unless the log has a fault
+        #[arg(long, value_name = "FILE")]
+        write_json: Option<PathBuf>,
     },
     /// Check a receipt offline, and compare it with saved files
     Receipt(super::receipt::Check),
@@ -114,9 +121,11 @@ fn head(text: &str) -> Result<Digest, &'static str> {
 const ENTRY: &[Column<LogEntry>] = &[
     field!("index", index),
     field!("type", r#type),
+    column("category", |event| if event.derived == Some(true) { "decision" } else { "fact" }.into()),
+    column("description", describe),
     field!("time", at),
     field!("subject", subject),
-    field!("cause", cause),
+    column("caused by", |event| join(event.all_causes(), ", ", |cause| cause.to_string())),
     field!("API key", key),
     field!("data", data),
     field!("batch hash", hash),
@@ -127,6 +136,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Events(Events { index: Some(index), .. }) => show_event(session, index).await,
         Verb::Events(options) => list_events(session, options).await,
+        Verb::Follow(options) => follow::run(session, options).await,
         Verb::Export { file, from_event, to_event } => {
             let format = if session.global.format == Format::Ndjson { "ndjson" } else { "forge" };
             export(session, &file, (from_event, to_event), format, |chunk| chunk.to_vec()).await?;
@@ -152,6 +162,9 @@ async fn show_event(session: &Session, index: u64) -> CommandResult {
 async fn list_events(session: &Session, options: Events) -> CommandResult {
     let Events { after_event, types, subject, limit, follow, .. } = options;
     let format = session.global.format;
+    if format.is_json() {
+        session.client.ask_for_causes();
+    }
     let subject = ids::subject(&session.client, subject).await?;
     let events_path = path("/v1/events", &[("type", types), ("subject", subject)]);
     let events_after = |index: u64| path(&events_path, &[("after", Some(index.to_string()))]);

@@ -14,6 +14,7 @@ pub mod dashboard;
 mod deletion;
 mod doctor;
 mod export;
+mod follow;
 pub mod help;
 pub mod invite;
 pub mod job;
@@ -60,10 +61,18 @@ pub fn run(cli: Cli) -> CommandResult {
         TopLevel::Dev(args) => local::run_dev(&global, args),
         TopLevel::Demo(options) => local::run_demo(&global, &options),
         TopLevel::Hub(verb) => local::run_hub(&global, verb),
-        TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event }) => {
+        TopLevel::Audit(audit::Verb::Verify { files, head, receipt, results, to_event, write_json }) => {
             let receipt = receipt.map(|file| receipt::open(&global, &file)).transpose()?;
+            receipt.iter().for_each(receipt::warn_if_recalled);
             let expected = receipt.map(Expected::Receipt).or(head.map(Expected::Head));
-            offline::run(global.format, &files, expected.as_ref(), to_event.map(EventIndex), results)
+            offline::run(
+                global.format,
+                &files,
+                expected.as_ref(),
+                to_event.map(EventIndex),
+                results,
+                write_json.as_deref(),
+            )
         }
         TopLevel::Audit(audit::Verb::Receipt(check)) => receipt::check(&global, &check),
         TopLevel::Backup(backup::Verb::Verify { backup }) => backup::verify(&global, &backup),

@@ -36,7 +36,8 @@ pub async fn save(session: &Session, collection: &str, id: &str, file: Option<Pa
     let text = format!("{}\n", output::to_json(&envelope));
     // The connection has authenticated the hub, so the signature need not be checked just to read the receipt.
     if let Ok(receipt) = envelope.open(|_, _| true) {
-        warn_of_doubts(&receipt);
+        warn_if_recalled(&receipt);
+        warn_of_caveats(&receipt);
     }
     let file = file.unwrap_or_else(|| format!("{id}.receipt.json").into());
     if file.as_os_str() == "-" {
@@ -54,22 +55,22 @@ pub async fn save(session: &Session, collection: &str, id: &str, file: Option<Pa
     Ok(0)
 }
 
-fn warn_of_doubts(receipt: &Receipt) {
-    let About::Job(job) = &receipt.about else { return };
-    if let Some(reason) = &job.recall {
-        output::warn(&format!("the results of {} have been recalled: {reason}", job.facts.id));
-    }
-    if let Some(gap) = gap(&job.facts) {
-        output::warn(&format!("the receipt does not show all that went into the results: {gap}"));
+/// Says that a job's results have been recalled, if the receipt does.
+fn recall(receipt: &Receipt) -> Option<String> {
+    let About::Job(job) = &receipt.about else { return None };
+    Some(format!("the results of {} have been recalled: {}", job.facts.id, job.recall.as_ref()?))
+}
+
+pub fn warn_if_recalled(receipt: &Receipt) {
+    if let Some(recall) = recall(receipt) {
+        output::warn(&recall);
     }
 }
 
-/// Says why a job's request and inputs do not account for all of its results, if they do not.
-fn gap(facts: &JobFacts) -> Option<String> {
-    match (&facts.earlier_job, facts.added) {
-        (Some(earlier), _) => Some(format!("{} builds on tasks of {earlier}, which has its own receipt", facts.id)),
-        (None, 0) => None,
-        (None, added) => Some(format!("{} was given {} after its submission", facts.id, counted(added, "more task"))),
+fn warn_of_caveats(receipt: &Receipt) {
+    let About::Job(job) = &receipt.about else { return };
+    for caveat in job.facts.caveats() {
+        output::warn(&format!("not covered by the receipt: {caveat}"));
     }
 }
 
@@ -97,15 +98,18 @@ fn unverified(detail: String) -> Failure {
     Failure::new(VERIFICATION, "unverified", detail)
 }
 
-/// Checks a receipt and any folders, and prints what it states.
+/// Checks a receipt and any folders, and prints what it states. A genuine receipt for recalled results fails too.
 pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> CommandResult {
     let receipt = open(global, file)?;
     let mut lines = vec![("receipt", "✓ genuine".to_owned()), ("cluster", receipt.cluster.clone())];
     match &receipt.about {
         About::Job(job) => {
             lines.extend(describe_job(job));
-            if let (Some(_), Some(gap)) = (inputs, gap(&job.facts)) {
+            if let (Some(_), Some(gap)) = (inputs, job.facts.gaps_in_inputs().first()) {
                 return Err(unverified(format!("the inputs cannot be checked: {gap}")));
+            }
+            if outputs.is_some() && job.facts.ran_in_place() {
+                return Err(unverified("the outputs cannot be checked: the job wrote them to its own folder".into()));
             }
             let hint = "the folder must have only the files that were sent, such as `data/a.csv` for `--input data`";
             let checked = check_folder("inputs", job.inputs, inputs.as_deref(), file, hint)?;
@@ -114,6 +118,9 @@ pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> Comman
                 format!("`forge job result {} --save DIR` writes exactly the outputs to a new folder", job.facts.id);
             let checked = check_folder("outputs", Some(job.outputs), outputs.as_deref(), file, &hint)?;
             lines.push(("outputs", checked));
+            if job.facts.ran_in_place() {
+                lines.retain(|(label, _)| !matches!(*label, "inputs" | "outputs"));
+            }
         }
         About::Provider(_) if outputs.is_some() || inputs.is_some() => {
             return Err(Failure::usage(format!(
@@ -135,8 +142,11 @@ pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> Comman
         Format::Json | Format::Ndjson => output::json(&receipt),
         _ => output::lines(&lines),
     }
-    warn_of_doubts(&receipt);
-    Ok(0)
+    warn_of_caveats(&receipt);
+    match recall(&receipt) {
+        Some(recall) => Err(Failure::new(VERIFICATION, "recalled", recall)),
+        None => Ok(0),
+    }
 }
 
 fn describe_job(job: &JobReceipt) -> Vec<(&'static str, String)> {

@@ -32,6 +32,7 @@ pub const STABLE_COMMANDS: &[&str] = &[
     "cluster",
     "backup",
     "audit export",
+    "audit follow",
     "audit prune",
     "audit verify",
 ];

@@ -4,7 +4,7 @@ use crate::terminal::fail::{Failure, OTHER, VERIFICATION};
 use forge_hub::node::exported;
 use forge_projections::replay::Verifier;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 /// Passes an export to `verifier`, and returns whether another could follow.
@@ -12,7 +12,20 @@ use std::path::Path;
 /// # Errors
 /// If the file cannot be read, has an unsupported format, or contains a corrupt snapshot.
 pub fn replay(verifier: &mut Verifier<'_>, path: &Path) -> Result<bool, Failure> {
+    if is_json(path) {
+        let detail = format!("{} is JSON, and only an archive has the bytes that can be verified", path.display());
+        return Err(Failure::usage(detail)
+            .with_fix("export an archive with `forge audit export all.forge`")
+            .with_fix("verify that and get its JSON with `forge audit verify all.forge --write-json all.ndjson`"));
+    }
     File::open(path).and_then(|file| exported::replay(verifier, file)).map_err(|error| failure(path, &error))
+}
+
+/// Returns whether a file starts like JSON, which no archive does. A pipe is not examined, as that would consume it.
+pub fn is_json(path: &Path) -> bool {
+    let mut start = [0; 2];
+    let is_read = path.is_file() && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok();
+    is_read && matches!(start, [b'{' | b'[', b'"' | b'{' | b'\n' | b'\r' | b' '])
 }
 
 pub fn failure(path: &Path, error: &io::Error) -> Failure {

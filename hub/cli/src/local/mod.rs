@@ -9,6 +9,7 @@ pub mod dev;
 mod export_file;
 pub mod hub;
 pub mod installed;
+mod json_export;
 pub mod offline;
 pub mod pool;
 pub mod private_host;

@@ -1,9 +1,11 @@
 //! `forge audit verify`, which works on an export and needs no hub.
 
 use super::export_file;
+use super::json_export::JsonFile;
 use crate::terminal::fail::{CommandResult, Failure, PARTLY_VERIFIED, VERIFICATION};
 use crate::terminal::output::{self, Format, join};
 use forge_adapters::Registry;
+use forge_api::event::LogEntry;
 use forge_api::readable::counted;
 use forge_api::receipt::{About, Receipt};
 use forge_event::{Digest, EventIndex};
@@ -159,21 +161,27 @@ fn not_checked(report: &Report) -> Vec<String> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, expected: Option<&Expected>, until: Option<EventIndex>) -> Result<Report, Failure> {
-    check_all(&[file.to_owned()], expected, until, Results::Discard)
+    check_all(&[file.to_owned()], expected, until, Results::Discard, None)
 }
 
-/// Like [`check`], for consecutive exports.
+/// Like [`check`], for consecutive exports. Each event that passes is also written to `json`.
 fn check_all(
     files: &[PathBuf],
     expected: Option<&Expected>,
     until: Option<EventIndex>,
     results: Results,
+    json: Option<&mut JsonFile>,
 ) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
     let head = expected.map(Expected::head);
+    let mut write;
     let mut verifier = Verifier::new(&Registry, options, head);
     if results == Results::Keep {
         verifier.keep_results();
+    }
+    if let Some(JsonFile { exporter, lines, .. }) = json {
+        write = |event| lines.push(&LogEntry::for_auditor(&event));
+        verifier.export_to(exporter, &mut write);
     }
     for file in files {
         let can_continue = export_file::replay(&mut verifier, file)?;
@@ -237,16 +245,19 @@ fn compare_with(receipt: &Receipt, report: &mut Report) {
     }
 }
 
-/// Verifies an export and prints the report. With `show_results`, also prints the final state.
+/// Verifies an export and prints the report. With `show_results`, also prints the final state. With `json_path`, also
+/// writes the events there, unless the log has a fault.
 pub fn run(
     format: Format,
     files: &[PathBuf],
     expected: Option<&Expected>,
     until: Option<EventIndex>,
     show_results: bool,
+    json_path: Option<&Path>,
 ) -> CommandResult {
     let results = if show_results { Results::Keep } else { Results::Discard };
-    let report = check_all(files, expected, until, results)?;
+    let mut json = json_path.map(JsonFile::create).transpose()?;
+    let report = check_all(files, expected, until, results, json.as_mut())?;
     if let Some(until) = until
         && until.0 < report.start.events
     {
@@ -254,6 +265,15 @@ pub fn run(
         return Err(Failure::usage(format!(
             "--to-event {until} precedes the export, which starts after event {start}"
         )));
+    }
+    if let Some(json) = json.filter(|_| report.fault.is_none()) {
+        json.finish()?;
+        for range in report.ranges.iter().filter(|range| range.check == Check::Hashed) {
+            let CheckedRange { first_index, last_index, release, .. } = range;
+            output::warn(&format!(
+                "the JSON lacks events {first_index} to {last_index}, which only release {release} reads"
+            ));
+        }
     }
     if format.is_json() {
         output::out(&format!("{}\n", if show_results { report.replay_json() } else { report.verify_json() }));

@@ -1,4 +1,5 @@
 //! Tests that need access to the binary's internal types.
 
+mod catalogue;
 mod reference;
 mod surface;

@@ -11,7 +11,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 /// Asserts that the text between `<!-- generated -->` and `<!-- end -->` in `file` equals `table`.
-fn check(file: &str, table: &str) {
+pub(super) fn check(file: &str, table: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(file);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let (start, rest) =
@@ -113,9 +113,10 @@ fn endpoints_are_up_to_date() {
 #[test]
 fn permissions_are_up_to_date() {
     use forge_event::{Credential, Permission, Reach, Scope, UserRole};
-    let mut table =
-        String::from("| Permission | Allows a key to | Member | Administrator | Operator | Provider | Scope |\n");
-    table += "|---|---|---|---|---|---|---|\n";
+    let mut table = String::from(
+        "| Permission | Allows a key to | Member | Administrator | Operator | Provider | Auditor | Scope |\n",
+    );
+    table += "|---|---|---|---|---|---|---|---|\n";
     let credentials = [
         Credential::User(UserRole::Member, &Scope::OF_PROJECT),
         Credential::User(UserRole::Admin, &Scope::OF_PROJECT),
@@ -129,7 +130,9 @@ fn permissions_are_up_to_date() {
             Reach::Everything => "yes",
         });
         let scopes = Vec::from_iter(permission.scopes().map(|scope| format!("`{scope}`"))).join(" or ");
-        writeln!(table, "| {permission} | {} | {} | {scopes} |", permission.action(), cells.join(" | "))
+        let is_granted = Credential::User(UserRole::Member, &Scope::OF_AUDITOR).may(permission);
+        let auditor = if is_granted && permission.is_for_auditors() { "yes" } else { "" };
+        writeln!(table, "| {permission} | {} | {} | {auditor} | {scopes} |", permission.action(), cells.join(" | "))
             .expect("a string");
     }
     check("permissions.md", &table);

@@ -4,10 +4,21 @@ use crate::components;
 use crate::session::Session;
 use forge_api::event::{EventData, LogEntry};
 use forge_api::event_text::describe;
-use forge_api::readable::{credits, grouped};
+use forge_api::readable::{credits, grouped, span};
+use forge_event::Permission;
 use maud::{Markup, html};
 
 const COLUMNS: [(&str, &str); 4] = [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Description", "")];
+pub const LOG_COLUMNS: [(&str, &str); 6] = [
+    ("Index", "hide-sm"),
+    ("Time", ""),
+    ("Type", "hide-sm"),
+    ("Category", "hide-sm"),
+    ("Subject", ""),
+    ("Description", ""),
+];
+const STORY_COLUMNS: [(&str, &str); 4] =
+    [("Index", "hide-sm"), ("After", "num"), ("What happened", ""), ("Type", "hide-sm")];
 
 pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
     let rows = events.iter().filter(|event| !is_empty_release(event)).map(|event| {
@@ -18,8 +29,76 @@ pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
     components::table(&COLUMNS, rows)
 }
 
-/// Renders an event's index, time and type. The index links to its job, or the overview, as of that event.
-pub fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
+/// Renders a row for a table with the [`LOG_COLUMNS`].
+pub fn log_row(session: &Session, event: &LogEntry) -> Markup {
+    html! {
+        tr id={ "e" (event.index) } {
+            (leading_cells(session, event))
+            td class="hide-sm" { (category(event)) }
+            td { @if let Some(subject) = &event.subject { (components::id_link(session, subject)) } }
+            td class="wrap" { (description(session, event)) }
+        }
+    }
+}
+
+/// Renders a job's events from the oldest on, in steps: what the hub was told, and below that what it decided.
+pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Markup {
+    let events = Vec::from_iter(events.iter().filter(|event| !is_empty_release(event)));
+    let steps = events.chunk_by(|one, next| one.batch == next.batch);
+    let rows = steps.flat_map(|step| step.iter().enumerate()).map(|(position, event)| {
+        let is_first = position == 0;
+        let elapsed_ms = session.clock.since(submitted_at).saturating_sub(session.clock.since(&event.at));
+        html! {
+            tr id={ "e" (event.index) } class=[is_first.then_some("step")] {
+                (index_cell(event))
+                td class="num nowrap" title=(event.at) { @if is_first { (span(elapsed_ms)) } }
+                td class=(if event.derived == Some(true) { "wrap decision" } else { "wrap fact" }) {
+                    (description(session, event))
+                }
+                td class="id muted hide-sm" { (event.r#type) }
+            }
+        }
+    });
+    html! { div class="story" { (components::table(&STORY_COLUMNS, rows)) } }
+}
+
+/// Says whether an event is a fact or a decision.
+pub fn category(event: &LogEntry) -> Markup {
+    html! {
+        @if event.derived == Some(true) {
+            span class="muted" title="The hub derived this from earlier events" { "Decision" }
+        } @else {
+            strong title="A client, an agent or a node told the hub this" { "Fact" }
+        }
+    }
+}
+
+/// Renders an event's sentence. It leads an auditor to the event's causes, and unfolds its data for anyone else.
+fn description(session: &Session, event: &LogEntry) -> Markup {
+    html! {
+        @if session.may(Permission::ReadLog) {
+            a href={ "/log/" (event.index) } { (describe(event)) }
+        } @else {
+            details {
+                summary { (describe(event)) }
+                pre tabindex="0" { (serde_json::to_string_pretty(&event.data).unwrap_or_default()) }
+            }
+        }
+        (api_key(event))
+    }
+}
+
+/// Renders an event's index, time and type.
+fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
+    html! {
+        (index_cell(event))
+        td class="nowrap" { (session.clock.seconds(&event.at)) }
+        td class="id muted hide-sm" { (event.r#type) }
+    }
+}
+
+/// Renders an event's index, which links to its job, or the overview, as of that event.
+fn index_cell(event: &LogEntry) -> Markup {
     // The subject of a shard's event is `JOB.SHARD`.
     let page = match event.subject.as_deref().and_then(|subject| subject.split('.').next()) {
         Some(job) if job.starts_with('j') => format!("/jobs/{job}"),
@@ -31,8 +110,6 @@ pub fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
                 (grouped(event.index))
             }
         }
-        td class="nowrap" { (session.clock.seconds(&event.at)) }
-        td class="id muted hide-sm" { (event.r#type) }
     }
 }
 

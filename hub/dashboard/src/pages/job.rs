@@ -17,8 +17,8 @@ use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Redirect};
+use forge_api::Problem;
 use forge_api::change::RETRY_OF;
-use forge_api::event::LogEntry;
 use forge_api::explain::Explanation;
 use forge_api::fields::Request as _;
 use forge_api::job::{Job, JobState, Recall};
@@ -26,7 +26,6 @@ use forge_api::readable::{self, about, binary_bytes, bytes, counted, credits, gr
 use forge_api::requests::ReasonRequest;
 use forge_api::resources::Resources;
 use forge_api::submit::JobRequest;
-use forge_api::{Problem, page};
 use forge_event::{Digest, JobLimit, Permission};
 use maud::{Markup, html};
 use serde_json::{Value, json};
@@ -140,12 +139,12 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
         format!("{EVENT_TYPES},{ESCROW_EVENT_TYPES}")
     };
     let query = [("subject", job.id.as_str()), ("type", &*types), ("order", "desc"), ("limit", EVENTS_MAX)];
-    let events = session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query));
-    let events = timeout(HISTORY_TIMEOUT, events).await.ok().transpose()?;
+    let events =
+        timeout(HISTORY_TIMEOUT, session.api.events(&with_query("/v1/events", query))).await.ok().transpose()?;
     Ok(html! {
         section #events {
             div class="row between" {
-                h2 { "Recent events" } a href={ "/log?subject=" (job.id) } { "All events" }
+                h2 { "Recent events" } a href={ "/log?subject=" (job.id) } { "Full history" }
             }
             @match &events {
                 Some((events, warning)) => {

@@ -1,22 +1,23 @@
-//! The log page: all events, newest first, with time travel.
+//! The log page: all events, newest first, with time travel. The events of one job are shown as its history instead.
 
 use super::events;
 use crate::api::with_query;
-use crate::components::{Properties, cli_options, empty_state, id_link, link, page_header, pagination, table};
+use crate::components::{
+    Properties, cli_options, empty_state, id_link, link, name_of, page_header, pagination, status, table,
+};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
 use forge_api::cluster::{Cluster, Pruning};
-use forge_api::event::LogEntry;
-use forge_api::event_text::describe;
-use forge_api::page;
+use forge_api::job::Job;
 use forge_api::readable::grouped;
 use forge_event::{JobId, Permission};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 const PAGE_SIZE: &str = "60";
+const HISTORY_PAGE_SIZE: &str = "200";
 /// Types of the events that report a wrong result or a skipped spot check.
 pub const FAILED_CHECKS: &str = "agent.proven_wrong,agent.quarantined,spot_check.abandoned";
 /// Options of the type filter: label and event types.
@@ -38,8 +39,6 @@ const CATEGORIES: [(&str, &str); 9] = [
     ("Credits", "credit.*"),
     ("Cluster", "node.*,leader.started,upgrade.started,cluster.*,log.pruned,rules.faulted,prices.changed"),
 ];
-const COLUMNS: [(&str, &str); 5] =
-    [("Index", "hide-sm"), ("Time", ""), ("Type", "hide-sm"), ("Subject", ""), ("Description", "")];
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
@@ -51,16 +50,19 @@ pub struct Params {
 
 /// Shows one page of the event log, newest first, with the form for time travel.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
-    if session.may(Permission::ReadLog) || params.subject.trim().parse::<JobId>().is_ok() {
+    let job = params.subject.trim().parse::<JobId>().ok();
+    if session.may(Permission::ReadLog) || job.is_some() {
         // Do not filter by the selected project. That would hide node and agent events, which have no project, and the
         // events of another project's job.
         session.api.project = None;
     }
+    if let Some(job) = job {
+        return history(&session, job, &params).await;
+    }
     let Params { r#type: types, subject, page } = &params;
     let filters = [("subject", subject.trim()), ("type", &**types)];
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
-    let (events, warning) =
-        session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query)).await?;
+    let (events, warning) = session.api.events(&with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
 
     let cluster: Option<Cluster> =
@@ -78,7 +80,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
 
     let details = html! {
         span {
-            "An append-only record of every fact and decision. Verify it offline with "
+            "An append-only record of every fact that the hub was told, and every decision that it derived from those. "
+            "Verify it offline with "
             code { "forge audit export all.forge && forge audit verify all.forge" } "."
         }
     };
@@ -92,7 +95,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
             @if events.data.is_empty() {
                 (empty_state("No matching events", html! { p { (link("/log", "Clear filters")) } }))
             } @else {
-                (table(&COLUMNS, events.data.iter().map(|event| row(&session, event))))
+                (table(&events::LOG_COLUMNS, events.data.iter().map(|event| events::log_row(&session, event))))
             }
             @if let Some(warning) = &warning { p class="muted" { "The " (warning) "." } }
             (pagination(events.data.len(), None, "event", events.next_page_token.as_deref().map(next_url)))
@@ -102,6 +105,40 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let command = format!("forge audit events{follow}{}", cli_options(filters));
     let is_live = page.is_empty();
     Ok(layout::page(&session, Page { title: "Log", tab: "/log", command: &command, is_live, main }))
+}
+
+/// Shows one page of a job's events, oldest first.
+async fn history(session: &Session, job: JobId, params: &Params) -> PageResult {
+    let id = job.to_string();
+    let filters = [("subject", id.as_str()), ("type", &*params.r#type)];
+    let query = filters.into_iter().chain([("limit", HISTORY_PAGE_SIZE), ("page_token", &*params.page)]);
+    let (events, warning) = session.api.events(&with_query("/v1/events", query)).await?;
+    let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
+    // An auditor can still read the events of a deleted job.
+    let found: Option<Job> = session.api.get_if_allowed(format!("/v1/jobs/{id}")).await?;
+    let start = found.as_ref().map(|job| &job.created_at).or(events.data.first().map(|event| &event.at));
+
+    let title = format!("History of {}", found.as_ref().map_or(&*id, name_of));
+    let details = html! {
+        @if let Some(job) = &found { (status(job.state.name())) (id_link(session, &id)) }
+        span { "Each step has the facts that the hub was told, in bold, and then the decisions that it made." }
+    };
+    let main = html! {
+        (page_header(&title, Some(details), html! {}))
+        section #events {
+            (filter_form(&id, &params.r#type))
+            @if let Some(start) = start.filter(|_| !events.data.is_empty()) {
+                (events::story(session, start, &events.data))
+            } @else {
+                (empty_state("No matching events", html! { p { (link("/log", "Clear filters")) } }))
+            }
+            @if let Some(warning) = &warning { p class="muted" { "The " (warning) "." } }
+            (pagination(events.data.len(), None, "event", events.next_page_token.as_deref().map(next_url)))
+        }
+    };
+    let command = format!("forge job events {id}");
+    let is_live = found.is_some_and(|job| !job.state.is_final());
+    Ok(layout::page(session, Page { title: &title, tab: "/log", command: &command, is_live, main }))
 }
 
 fn time_travel_form(session: &Session) -> Markup {
@@ -146,22 +183,6 @@ fn filter_form(subject: &str, types: &str) -> Markup {
                 }
             }
             button { "Filter" }
-        }
-    }
-}
-
-fn row(session: &Session, event: &LogEntry) -> Markup {
-    html! {
-        tr id={ "e" (event.index) } {
-            (events::leading_cells(session, event))
-            td { @if let Some(subject) = &event.subject { (id_link(session, subject)) } }
-            td class="wrap" {
-                details {
-                    summary { (describe(event)) }
-                    pre tabindex="0" { (serde_json::to_string_pretty(&event.data).unwrap_or_default()) }
-                }
-                (events::api_key(event))
-            }
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod convergence;
 pub mod csv;
 pub mod dependencies;
 pub mod enrolment;
+pub mod event;
 pub mod events;
 pub mod explanation;
 pub mod failure;

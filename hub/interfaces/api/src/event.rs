@@ -1,18 +1,24 @@
 //! The envelope of events.
 
 use forge_contract::export::Exported;
+use forge_spec::fields::integer;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
 pub use forge_contract::export::{EventData, LedgerPosting};
 
+/// The value of the `Prefer` header with which an auditor does without the fields that take a replay of the log.
+pub const WITHOUT_REPLAY: &str = "return=minimal";
+
 /// An event, as it appears in lists, streams and NDJSON exports.
 ///
-/// The fields after `data` are for auditors, and only `/v1/log` and its exports have them.
+/// A reader gets the same fields from all of them. Only a key with `audit:read` sees the fields from `seq` onwards.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct LogEntry {
+    /// The event's position in the log, from 1.
     pub index: u64,
+    /// When the leader recorded the event, as an RFC 3339 timestamp in UTC.
     pub at: String,
     #[schema(example = "shard.assigned")]
     pub r#type: String,
@@ -27,16 +33,16 @@ pub struct LogEntry {
     /// The user's name. Unlike the ID, it can change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
-    /// The fields depend on `type`. They are stable only for ledger events and for the start and end of a job.
+    /// The fields depend on `type`. The [catalogue](crate::catalogue) has their schemas.
     #[schema(value_type = Object)]
     pub data: Value,
-    /// Number of the event batch, starting at 1.
+    /// Number of the event batch, starting at 1. A batch has some facts, followed by the decisions that were made next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub batch: Option<u64>,
     /// Version of the rules that decided the batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rules_version: Option<u32>,
-    /// True for a decision, which the hub derives from facts.
+    /// True for a decision, which the hub derives from earlier events. False for a fact, which comes from outside.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub derived: Option<bool>,
     /// ID of the project that the event belongs to.
@@ -45,7 +51,7 @@ pub struct LogEntry {
     /// Sequence number among the project's events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seq: Option<u64>,
-    /// Index of the event that caused this decision.
+    /// Index of the event that caused this decision. If there are several, this is the latest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<u64>,
     /// Inclusive index ranges of all causes, if there is more than one.
@@ -60,10 +66,10 @@ pub struct LogEntry {
     /// Head of the hash chain; only on the last event of a batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head: Option<String>,
-    /// Head of the hash chain after the event's batch. Absent in exports.
+    /// Head of the hash chain after the event's batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
-    /// Head of the hash chain before the event's batch. Absent in exports.
+    /// Head of the hash chain before the event's batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_hash: Option<String>,
 }
@@ -82,6 +88,10 @@ impl LogEntry {
 
     /// Returns the fields that clients and auditors have in common.
     fn common(event: &Exported) -> LogEntry {
+        let mut data = event.data.to_json();
+        if let Some(request) = data.get_mut("body_json") {
+            integer::quote_large(request);
+        }
         LogEntry {
             index: event.place.index.0,
             at: event.place.at.to_string(),
@@ -90,28 +100,36 @@ impl LogEntry {
             key: event.key.map(|key| key.to_string()),
             user: event.user.as_ref().map(|(id, _)| id.to_string()),
             user_name: event.user.as_ref().map(|(_, name)| name.clone()),
-            data: event.data.to_json(),
-            ..LogEntry::default()
-        }
-    }
-
-    /// Returns an event with all the fields of an export.
-    pub fn for_auditor(event: &Exported) -> LogEntry {
-        // Consecutive indices are listed as one `[first, last]` range.
-        let causes = event.causes.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| [run[0].0, run[run.len() - 1].0]);
-        LogEntry {
+            data,
             batch: Some(event.place.batch),
             rules_version: Some(event.place.rules_version.0),
             derived: Some(event.derived),
             project: event.project.map(|project| project.to_string()),
+            ..LogEntry::default()
+        }
+    }
+
+    /// Returns an event with all of its fields.
+    pub fn for_auditor(event: &Exported) -> LogEntry {
+        // Consecutive indices are listed as one `[first, last]` range.
+        let causes = event.causes.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| [run[0].0, run[run.len() - 1].0]);
+        LogEntry {
             seq: event.seq,
             cause: event.cause.map(|cause| cause.0),
             causes: causes.collect(),
             idempotency: event.by.and_then(|by| by.idempotency).map(|digest| digest.to_string()),
             request: event.by.and_then(|by| by.request).map(|digest| digest.to_string()),
             head: event.head.map(|digest| digest.to_string()),
+            hash: event.chain.map(|(_, after)| after.to_string()),
+            previous_hash: event.chain.map(|(before, _)| before.to_string()),
             ..LogEntry::common(event)
         }
+    }
+
+    /// Returns the index of each event that caused this one, in ascending order.
+    pub fn all_causes(&self) -> impl Iterator<Item = u64> {
+        let only = self.cause.filter(|_| self.causes.is_empty());
+        self.causes.iter().flat_map(|[first, last]| *first..=*last).chain(only)
     }
 
     /// Parses `data`. Returns `None` if it does not match the event type.

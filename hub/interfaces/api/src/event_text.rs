@@ -27,7 +27,11 @@ fn details(data: EventData) -> Option<String> {
             with_reason(&capitalize(&changes.join(", ")), reason)
         }
         StagePlanned { shards, .. } => format!("Stage planned with {}", counted(shards.count(), "shard")),
-        EffectStarted { effect, node, .. } => format!("Started {effect} on {node}"),
+        EffectStarted { effect, node, .. } if effect.contains(":plan:") => format!("Node {node} started planning"),
+        EffectStarted { effect, node, .. } if effect.ends_with(":reduce") => {
+            format!("Node {node} started building the job's result")
+        }
+        EffectStarted { effect, node, .. } => format!("Node {node} started {effect}"),
 
         ShardAssigned { shards, agent, role: Role::SpotCheck | Role::Anchor, .. } => {
             format!("{} assigned to {agent} as a spot check", shard_list(&shards))
@@ -323,7 +327,10 @@ fn shard_list(shards: &Runs) -> String {
 }
 
 fn results(shards: &Runs) -> String {
-    counted(shards.count(), "result")
+    match (shards.count(), shards.iter().next()) {
+        (1, Some(shard)) => format!("Result of shard {shard}"),
+        (count, _) => counted(count, "result"),
+    }
 }
 
 #[cfg(test)]

@@ -381,6 +381,8 @@ pub struct JobFilterParams {
     pub key: Option<String>,
     /// Only the jobs of this user: a name, an ID or `self`.
     pub owner: Option<String>,
+    /// Filter on whether the job's results have been recalled.
+    pub recalled: Option<bool>,
 }
 
 /// The jobs that are waiting for one reason.

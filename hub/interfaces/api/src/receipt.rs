@@ -5,6 +5,7 @@
 
 use crate::agent::Provider;
 use crate::job::JobState;
+use crate::readable::counted;
 use crate::tree::{FileEntry, FileType};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -172,6 +173,91 @@ pub struct JobFacts {
     pub assurance: String,
     /// The credits charged by the time that the job ended.
     pub credits: String,
+    /// Which machines could compute and confirm the results. The receipts of release 0.3 do not say.
+    #[serde(default)]
+    pub machines: Option<Machines>,
+}
+
+/// How much say the submitter and a single provider had in a job's results.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Machines {
+    /// The requirements by which the submitter has narrowed down the machines, as in `software=cuda-12`.
+    pub chosen_by: Vec<String>,
+    /// Whether results could stand on the word of one provider, because the job had no second one.
+    pub single_provider: bool,
+}
+
+/// Removes from a receipt's request what its readers need not see: the submitter's paths and account, and the values
+/// that a pickled function captures.
+pub fn hide_private_fields(request: &mut Map<String, Value>) {
+    let Some(Value::Object(spec)) = request.get_mut("spec") else { return };
+    spec.shift_remove("client");
+    if let Some(folder) = spec.get_mut("in_place").filter(|folder| folder.is_object()) {
+        *folder = true.into();
+    }
+    for value in spec.values_mut() {
+        if let Some(data) = value["base64"].as_str().and_then(|text| STANDARD.decode(text).ok()) {
+            *value = Digest::of(&data).to_string().into();
+        }
+    }
+}
+
+impl JobFacts {
+    /// Returns a field of the spec, unless it is null, false or empty.
+    fn spec(&self, field: &str) -> Option<&Value> {
+        let value = self.request.get("spec")?.get(field)?;
+        Some(value).filter(|value| ![json!(null), json!(false), json!([]), json!({})].contains(value))
+    }
+
+    /// Returns whether the tasks ran in the submitter's own folder, so that the hub saw neither inputs nor outputs.
+    pub fn ran_in_place(&self) -> bool {
+        self.spec("in_place").is_some()
+    }
+
+    /// Lists the reasons why the job's input files may not be all the files that its tasks were given.
+    pub fn gaps_in_inputs(&self) -> Vec<String> {
+        let mut gaps = Vec::new();
+        if self.ran_in_place() {
+            gaps.push("the job ran in the submitter's own folder, and the hub did not see the files there".into());
+        }
+        for dependency in self.request.get("after").and_then(Value::as_array).into_iter().flatten() {
+            if let (Some(job), true) = (dependency["job"].as_str(), dependency["folder"].is_string()) {
+                gaps.push(format!("the job also got the files of {job}, which has its own receipt"));
+            }
+        }
+        if let Some(earlier) = &self.earlier_job {
+            gaps.push(format!("the job builds on tasks of {earlier}, which has its own receipt"));
+        }
+        if self.added > 0 {
+            gaps.push(format!("the job was given {} after its submission", counted(self.added, "more task")));
+        }
+        gaps
+    }
+
+    /// Lists everything that may have influenced the results, and that the receipt does not establish.
+    pub fn caveats(&self) -> Vec<String> {
+        let mut caveats = self.gaps_in_inputs();
+        if ["env", "env_values", "secrets"].into_iter().any(|field| self.spec(field).is_some()) {
+            caveats.push("the tasks had environment variables whose values the receipt does not show".into());
+        }
+        if ["network", "volumes"].into_iter().any(|field| self.spec(field).is_some()) {
+            caveats.push("the tasks could read other data from the network or from a machine's volumes".into());
+        }
+        match &self.machines {
+            _ if self.confirmed == 0 => {}
+            None => caveats.push("the receipt does not say how independent the confirming machines were".into()),
+            Some(Machines { chosen_by, single_provider }) => {
+                if *single_provider {
+                    caveats.push("no second provider has confirmed the results".into());
+                }
+                if !chosen_by.is_empty() {
+                    let requirements = chosen_by.join(", ");
+                    caveats.push(format!("the submitter chose the confirming machines, by requiring {requirements}"));
+                }
+            }
+        }
+        caveats
+    }
 }
 
 /// The fingerprint of a folder.

@@ -7,7 +7,7 @@ use crate::{key, schema};
 use forge_contract::FieldFault;
 use forge_event::digest::unhex;
 use forge_event::limits::WORDS_MAX;
-use forge_event::{KeyCreated, Timestamp, UserChanged, UserId, UserRole, named};
+use forge_event::{KeyCreated, Scope, Timestamp, UserChanged, UserId, UserRole, named};
 use forge_spec::fields::{Type, list};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -80,6 +80,8 @@ request! {
         role: Option<String> = optional(Type::Enum(&ROLES)),
         /// The scopes of the resulting key, by default `jobs:read`, `jobs:write`, `blobs` and `ledger:read`.
         scopes: Option<Vec<String>> = optional(list(Type::Enum(&SCOPES), 1..=WORDS_MAX)),
+        /// Invites an auditor, who belongs to no project and can read all of them. Only an operator can do that.
+        auditor: Option<bool> = optional(Type::Boolean),
         /// How long the invitation can be accepted.
         ttl: Option<String> = with_default(token_ttl(), "7d"),
     }
@@ -90,8 +92,17 @@ request! {
 /// # Errors
 /// One fault per invalid field.
 pub fn invitation(body: &Value, now: Timestamp) -> Result<KeyCreated, Vec<FieldFault>> {
-    let InvitationRequest { name, role, scopes, ttl } = Request::read(body)?;
-    let scopes = scopes_or_default(scopes);
+    let InvitationRequest { name, role, scopes, auditor, ttl } = Request::read(body)?;
+    let is_auditor = auditor == Some(true);
+    if is_auditor && (role.is_some() || scopes.is_some()) {
+        return Err(vec![FieldFault {
+            pointer: "#/auditor".into(),
+            code: "out_of_range".into(),
+            detail: "an auditor has no other role or scopes".into(),
+            fix: Some("remove `role` and `scopes`".into()),
+        }]);
+    }
+    let scopes = if is_auditor { Scope::OF_AUDITOR.into() } else { scopes_or_default(scopes) };
     let role = role_named(role).unwrap_or(default_role(&scopes));
     let expires_at = Some(now.after(valid_duration(&filled(ttl))));
     Ok(KeyCreated { label: name, role, is_invitation: true, scopes, expires_at, ..KeyCreated::default() })

@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use reqwest::{Method, RequestBuilder, Url};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -49,6 +49,7 @@ pub struct Client {
     /// The configured nodes followed by the discovered ones, once the former have all failed.
     widened: OnceLock<Vec<String>>,
     project: OnceLock<String>,
+    wants_causes: AtomicBool,
     deadline: OnceLock<Instant>,
     idempotency_key: String,
     write_count: AtomicUsize,
@@ -76,6 +77,7 @@ impl Client {
             discovered: Mutex::default(),
             widened: OnceLock::new(),
             project: OnceLock::new(),
+            wants_causes: false.into(),
             deadline: OnceLock::new(),
             idempotency_key: config.idempotency_key.clone().unwrap_or_else(random_key),
             write_count: 0.into(),
@@ -93,6 +95,11 @@ impl Client {
     /// Returns the deadline from [`Client::set_timeout`].
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline.get().copied()
+    }
+
+    /// Asks for the causes and hashes of events from now on. Only an auditor gets them, and they cost the hub a replay.
+    pub fn ask_for_causes(&self) {
+        self.wants_causes.store(true, Ordering::Relaxed);
     }
 
     /// Makes the remaining requests in `project`, unless a project is already selected.
@@ -219,7 +226,10 @@ impl Client {
         // for them.
         let at = if path.starts_with("/v1/blobs/") { None } else { self.config.at.clone() };
         let url = request::path(&self.config.url(node, path), &[("project", self.project.get().cloned()), ("at", at)]);
-        let request = http.request(method, url).header(VERSION_HEADER, compatibility::header(Version::CURRENT));
+        let mut request = http.request(method, url).header(VERSION_HEADER, compatibility::header(Version::CURRENT));
+        if path.starts_with("/v1/events") && !self.wants_causes.load(Ordering::Relaxed) {
+            request = request.header("prefer", forge_api::event::WITHOUT_REPLAY);
+        }
         match &self.config.key {
             // A key that cannot be a header is left out, so that the hub reports it as missing.
             Some(key) if !key.contains(char::is_control) => request.bearer_auth(key),

@@ -1,12 +1,10 @@
 //! The parts of a receipt that follow from the state. A node states them, and an auditor derives them again.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use forge_api::receipt::{About, JobFacts, LogHead, Receipt};
+use forge_api::receipt::{About, JobFacts, LogHead, Machines, Receipt, hide_private_fields};
 use forge_api::submit;
-use forge_event::{Credits, Digest, Head, JobId};
+use forge_event::{Credits, Head, JobId, Requirements};
 use forge_projections::World;
-use forge_projections::jobs::{Job, JobState};
+use forge_projections::jobs::{Independence, Job, JobState};
 
 /// The fields of a submission that decide its results. Clients can change most of the others.
 const QUESTION_FIELDS: [&str; 4] = ["kind", "spec", "after", "verify"];
@@ -27,15 +25,7 @@ pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
     let ended_at = job.ended_at?;
     let mut request = submit::request_of(&job.submitted);
     request.retain(|name, _| QUESTION_FIELDS.contains(&name.as_str()));
-    // Those who get the receipt need not see the submitter's paths, or the values that a pickled function captures.
-    if let Some(spec) = request["spec"].as_object_mut() {
-        spec.shift_remove("client");
-        for value in spec.values_mut() {
-            if let Some(data) = value["base64"].as_str().and_then(|text| STANDARD.decode(text).ok()) {
-                *value = Digest::of(&data).to_string().into();
-            }
-        }
-    }
+    hide_private_fields(&mut request);
     let checks = world.verification.of_job(id);
     let has_succeeded = job.state == JobState::Succeeded;
     let reused_from = job.reused_dependency().filter(|_| job.reused_task_count() > 0).map(|(earlier, _)| earlier);
@@ -56,5 +46,20 @@ pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
         earlier_job: reused_from.or(resumed_from).map(|earlier| earlier.to_string()),
         assurance: if has_succeeded { checks.assurance(job).0 } else { "none" }.into(),
         credits: job.ending.as_ref().map_or(Credits(job.charged), |ending| ending.charged).to_string(),
+        machines: Some(Machines {
+            chosen_by: choice_of_machines(&job.submitted.requirements),
+            single_provider: match job.task_verification() {
+                Some(verification) => verification.independence != Independence::Provider,
+                None => checks.is_unconfirmed,
+            },
+        }),
     })
+}
+
+/// Lists the requirements that can single out certain machines, as opposed to asking for an amount of something.
+fn choice_of_machines(requirements: &Requirements) -> Vec<String> {
+    let Requirements { cpu_class, gpu, regions, software, .. } = requirements;
+    let fields =
+        [("cpu_class", cpu_class.as_slice()), ("gpu", gpu.as_slice()), ("region", regions), ("software", software)];
+    fields.into_iter().flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}"))).collect()
 }

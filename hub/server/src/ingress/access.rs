@@ -18,24 +18,32 @@ pub struct Access {
     /// The key's provider, if it is a provider key.
     pub provider: Option<ProviderId>,
     is_admin: bool,
+    /// Whether the key has `audit:read`, and the request only reads what an auditor may.
+    is_auditing: bool,
     /// Whether the key sees agents as their operator or provider does, rather than as a project's member.
     inspects_agents: bool,
 }
 
 impl Access {
-    /// Returns what is visible to a key whose user has this role.
-    pub fn of(key: &Key, role: Option<UserRole>) -> Access {
+    /// Returns what is visible to a key whose user has this role, in a request that needs `permission`.
+    pub fn of(key: &Key, role: Option<UserRole>, permission: Permission) -> Access {
         Access {
             project: key.project,
             provider: key.provider,
             is_admin: key.has(Scope::ClusterAdmin),
+            is_auditing: key.has(Scope::AuditRead) && permission.is_for_auditors(),
             inspects_agents: key.credential(role).may(Permission::InspectAgents),
         }
     }
 
-    /// Returns whether the key belongs to this project or administers the cluster.
+    /// Returns whether the key belongs to this project, or sees them all.
     pub fn sees_project(self, id: ProjectId) -> bool {
-        self.is_admin || self.project == Some(id)
+        self.sees_all_projects() || self.project == Some(id)
+    }
+
+    /// Returns whether the key administers or audits the cluster.
+    pub fn sees_all_projects(self) -> bool {
+        self.is_admin || self.is_auditing
     }
 
     /// Returns whether a key that may call a route about providers or agents sees this provider.
@@ -65,7 +73,7 @@ impl Access {
     pub fn describe_agent(self, world: &World, id: AgentId) -> forge_api::agent::Agent {
         let mut agent = match self.project {
             Some(project) if !self.inspects_agents => bodies::agent_for_member(id, project, world),
-            _ if self.is_admin => bodies::agent_for_operator(id, world),
+            _ if self.sees_all_projects() => bodies::agent_for_operator(id, world),
             _ => bodies::agent(id, &world.agents[id], world),
         };
         agent.outvoted_in = bodies::outvoted_in(id, world, |project| self.sees_project(project));

@@ -7,9 +7,10 @@ use crate::ingress::state::RestState;
 use crate::ingress::view::View;
 use crate::records;
 use crate::records::history::{IndexKey, Scan, Search, past_problem};
+use crate::storage::past::Completion;
 use axum::response::sse::Event as Frame;
 use forge_api::Problem;
-use forge_api::event::{EventData, LogEntry, type_matches};
+use forge_api::event::{EventData, LogEntry, WITHOUT_REPLAY, type_matches};
 use forge_api::explain::LastFailure;
 use forge_event::{Event, EventBatch, EventIndex, JobId, KeyId, LeaseId, ProjectId, ProviderId, ShardIndex, UserId};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
@@ -49,11 +50,29 @@ pub struct EventFilter {
     pub subject: Option<String>,
     /// Whether the caller is allowed to see the spot checks of active jobs.
     pub sees_spot_checks: bool,
+    /// Whether the caller may see all fields of an event.
+    pub is_auditor: bool,
+    pub completion: Completion,
     /// The caller, in whose queue any replay waits.
     pub user: Option<UserId>,
 }
 
 impl EventFilter {
+    /// Returns the fields of an event that the caller may see.
+    pub fn entry(&self, event: &Exported) -> LogEntry {
+        if self.is_auditor { LogEntry::for_auditor(event) } else { LogEntry::for_client(event) }
+    }
+
+    /// Adds the fields that take a replay.
+    async fn complete(&self, rest: &RestState, events: &mut [Exported]) -> Result<(), Problem> {
+        let completed = rest.past.complete(self.project, self.user, events, self.completion).await;
+        completed.map_err(|error| match self.completion {
+            Completion::Data => past_problem(error),
+            Completion::Everything => past_problem(error)
+                .with_fix(format!("to read events without their causes, send the header `Prefer: {WITHOUT_REPLAY}`")),
+        })
+    }
+
     /// Renders a batch's matching events after `after`, omitting the fields that require a replay.
     fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, Problem> {
         let is_wanted = |index: EventIndex, event: &Event| {
@@ -102,7 +121,7 @@ impl EventFilter {
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
         let mut shown = self.without_replay(view, batch, after)?;
-        rest.past.complete_voided(self.project, self.user, &mut shown).await.map_err(past_problem)?;
+        self.complete(rest, &mut shown).await?;
         Ok(shown)
     }
 
@@ -173,7 +192,7 @@ pub async fn page(
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
     let select = |batch: &EventBatch, after: EventIndex| filter.without_replay(view, batch, after);
     let (mut events, covered) = rest.history.page(filter.search(), scan, select).await?;
-    rest.past.complete_voided(filter.project, filter.user, &mut events).await.map_err(past_problem)?;
+    filter.complete(rest, &mut events).await?;
     Ok((events, covered))
 }
 
@@ -193,6 +212,8 @@ pub async fn last_failure(
         provider: None,
         subject: None,
         sees_spot_checks: false,
+        is_auditor: false,
+        completion: Completion::Data,
         user: request.user,
     };
     // A job's ID is the index of its submission event, so the search need not go back any further.
@@ -379,7 +400,7 @@ impl EventStream {
     /// Queues a batch's matching events, and closes the stream if the key is revoked or the awaited job ends.
     async fn queue_batch(&mut self, batch: &EventBatch) {
         match self.filter.of_batch(&self.rest, &View::present(&self.rest.hub), batch, self.cursor).await {
-            Ok(events) => self.ready.extend(events.iter().map(frame)),
+            Ok(events) => self.ready.extend(events.iter().map(|event| frame(&self.filter.entry(event)))),
             Err(_) => return self.say_bye(),
         }
         self.cursor = self.cursor.max(batch.last());
@@ -412,7 +433,7 @@ impl Drop for EventStream {
     }
 }
 
-fn frame(event: &Exported) -> Frame {
-    let entry = serde_json::to_string(&LogEntry::for_client(event)).expect("an event serializes to JSON");
-    Frame::default().id(event.place.index.to_string()).event(event.name).data(entry)
+fn frame(entry: &LogEntry) -> Frame {
+    let json = serde_json::to_string(entry).expect("an event serializes to JSON");
+    Frame::default().id(entry.index.to_string()).event(&entry.r#type).data(json)
 }

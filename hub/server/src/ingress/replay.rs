@@ -10,7 +10,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use forge_api::event::LogEntry;
 use forge_api::{Code, Problem};
-use forge_event::{EventBatch, EventIndex, Head, ProjectId, UserId};
+use forge_event::{EventBatch, EventIndex, ProjectId, UserId};
 use forge_log::{ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{Exported, Exporter};
@@ -83,8 +83,8 @@ impl Replay {
         Ok(Replay { world, exporter, hub: hub.clone(), batches: batches.boxed(), end })
     }
 
-    /// Applies and returns the next batch, or returns `None` at the end.
-    async fn next_batch(&mut self) -> Option<Result<EventBatch, ReadError>> {
+    /// Applies the next batch, or returns `None` at the end.
+    async fn next_batch(&mut self) -> Option<Result<(), ReadError>> {
         let read = match self.batches.next().await? {
             Ok(read) if self.end.is_before(&read.batch) => return None,
             Ok(read) => read,
@@ -95,20 +95,17 @@ impl Replay {
         }
         // Avoid starving other requests on this thread.
         tokio::task::yield_now().await;
-        Some(Ok(read.batch))
+        Some(Ok(()))
     }
 
-    /// Replays to the end, calling `each` with every batch's rendered events and the log head before and after it.
+    /// Replays to the end, calling `each` with every event.
     ///
     /// # Errors
     /// If history cannot be read.
-    pub async fn for_each(mut self, mut each: impl FnMut(Vec<Exported>, &Head, &Head)) -> Result<(), ApiError> {
-        while let Some(batch) = self.next_batch().await {
-            let batch = batch.map_err(|error| history_problem(&error))?;
-            let events = self.exporter.take();
-            if !events.is_empty() {
-                each(events, &batch.expected, &self.world.head);
-            }
+    pub async fn for_each(mut self, mut each: impl FnMut(&Exported)) -> Result<(), ApiError> {
+        while let Some(applied) = self.next_batch().await {
+            applied.map_err(|error| history_problem(&error))?;
+            self.exporter.take().iter().for_each(&mut each);
         }
         Ok(())
     }
@@ -144,7 +141,7 @@ fn chunks(
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {
             match replay.next_batch().await {
-                Some(Ok(_)) => {
+                Some(Ok(())) => {
                     chunk.extend(replay.exporter.take().iter().map(|event| json_line(&LogEntry::for_auditor(event))))
                 }
                 Some(Err(error)) => return Some((Err(error), None)),

@@ -82,7 +82,6 @@ impl FromRequestParts<RestState> for ApiRequest {
         let key = authenticate(&rest.hub, &presented).await?;
         let key_project = key.project;
         let role = rest.hub.read(|world| world.tenants.users().role_of(&key));
-        let access = Access::of(&key, role);
         let tenant = key.tenant();
 
         let (remaining, rate_check) = rest.rate_limits.count(presented.id, key.user, key_project);
@@ -107,6 +106,7 @@ impl FromRequestParts<RestState> for ApiRequest {
             return Err(rest.hanging_disk_problem().into());
         }
         let parameters = query::read(&parts.uri, operation)?;
+        let access = Access::of(&key, role, permission);
         let mut request = ApiRequest {
             rest: rest.clone(),
             method: parts.method.clone(),
@@ -132,6 +132,7 @@ impl FromRequestParts<RestState> for ApiRequest {
             _long_poll: long_poll,
         };
         request.require(permission)?;
+        request.check_auditor()?;
         // Validate the Idempotency-Key up front, so that a malformed one is rejected even if the request commits
         // nothing.
         if !request.method.is_safe() {
@@ -240,6 +241,18 @@ impl ApiRequest {
         Err(Problem::from(Rejection::forbidden(credential, permission)).with("missing_scope", missing).into())
     }
 
+    /// Refuses an auditor what only a project's members may do. It would otherwise be told that a job which it can see
+    /// does not exist.
+    fn check_auditor(&self) -> Result<(), Problem> {
+        let is_auditor = self.key_project.is_none() && self.may(Permission::ReadLog);
+        let is_for_members = self.permission.scopes().all(|scope| Scope::OF_PROJECT.contains(&scope));
+        if is_auditor && is_for_members && !self.access.sees_all_projects() {
+            let detail = format!("an auditor may not {}", self.permission.action());
+            return Err(Problem::new(Code::Forbidden, detail).with_fix("ask a member of the project"));
+        }
+        Ok(())
+    }
+
     /// Returns the request's project: `?project=` if given, otherwise the key's own.
     ///
     /// # Errors
@@ -248,7 +261,8 @@ impl ApiRequest {
         match self.requested_project()?.or(self.key_project) {
             Some(project) => Ok(project),
             None => {
-                Err(Problem::bad_parameter("project", "required when using a cluster key, e.g. ?project=p7").into())
+                let problem = Problem::bad_parameter("project", "required, because this API key belongs to no project");
+                Err(problem.with_fix("name a project, with `?project=NAME` or the CLI's `--in-project NAME`").into())
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use super::Snapshot;
 use super::history::{History, IndexKey, PAGE_EVENTS_MAX, Scan, Search, past_problem};
-use crate::storage::past::{Moment, PastError, PastStates};
+use crate::storage::past::{Completion, Moment, PastError, PastStates};
 use forge_api::event::type_matches;
 use forge_api::ledger::LedgerEntry;
 use forge_api::{Problem, text};
@@ -90,7 +90,7 @@ impl Entries {
             events.truncate(too_early);
             cursor.upto = None;
         }
-        self.past.complete_voided(self.project, self.user, &mut events).await.map_err(past_problem)?;
+        self.past.complete(self.project, self.user, &mut events, Completion::Data).await.map_err(past_problem)?;
 
         let mut entries = Vec::new();
         for event in events {

@@ -44,6 +44,7 @@ pub struct JobFilter {
     pub labels: Vec<(String, String)>,
     pub created_after: Option<Timestamp>,
     pub created_before: Option<Timestamp>,
+    pub is_recalled: Option<bool>,
 }
 
 impl JobFilter {
@@ -72,6 +73,7 @@ impl JobFilter {
     /// Returns whether the index of retired jobs suffices to evaluate the filter, without reading any record.
     fn is_indexed(&self, world: &World) -> bool {
         self.name_prefix.is_none()
+            && self.is_recalled.is_none()
             && [&self.search, &self.command, &self.file].into_iter().all(Option::is_none)
             && self.conditions(world).len() == 1
     }
@@ -94,6 +96,7 @@ impl JobFilter {
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
             && self.created_before.is_none_or(|time| job.created_at < time)
+            && self.is_recalled.is_none_or(|wanted| world.verification.recalled_at(job).is_some() == wanted)
             && self.search.as_ref().is_none_or(|text| text.is_in_job(id, job, world.tenants.owner(job.by.key)))
             && self.command.as_ref().is_none_or(|text| text.is_in_command(job))
             && self.file.as_ref().is_none_or(|text| text.is_in_files(job))

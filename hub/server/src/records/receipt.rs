@@ -9,7 +9,7 @@ use crate::requester::Requester;
 use crate::storage::blobs::View;
 use forge_api::file::output_name;
 use forge_api::job::Job;
-use forge_api::receipt::{About, FileSet, Files, JobReceipt, Receipt};
+use forge_api::receipt::{About, FileSet, Files, JobFacts, JobReceipt, Receipt, hide_private_fields};
 use forge_api::tree::FileEntry;
 use forge_api::{Code, Problem};
 use forge_event::Digest;
@@ -64,12 +64,22 @@ pub fn is_confirmed(about: &About, mut world: World) -> bool {
                 }
             }
             match world.jobs.get(id) {
-                Some(job) => bodies::receipt::job_facts(id, job, &world).as_ref() == Some(&stated.facts),
+                Some(job) => {
+                    bodies::receipt::job_facts(id, job, &world).is_some_and(|facts| agree(&stated.facts, facts))
+                }
                 // A job that ended before the last upgrade has a later head in its receipt.
                 None => world.cluster.versions().previous().is_some_and(|previous| id.0 <= previous.last.0),
             }
         }
     }
+}
+
+/// Compares a receipt's facts with the log's. A receipt of release 0.3 has a job's folder, and lacks `machines`.
+fn agree(stated: &JobFacts, actual: JobFacts) -> bool {
+    let mut stated = stated.clone();
+    hide_private_fields(&mut stated.request);
+    stated.machines = stated.machines.or_else(|| actual.machines.clone());
+    stated == actual
 }
 
 /// Lists each input of a built-in kind under its file name, or else under its field.

@@ -29,6 +29,8 @@ const REPLAYS_MAX: usize = 2;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of events between checkpoints, or about 50 ms of replay.
 const CHECKPOINT_EVENTS: u64 = if cfg!(test) { 8 } else { 8_192 };
+/// A replay that completes events continues to the next one if that is at most this many events away.
+const NEAR_EVENTS: u64 = 256;
 const CHECKPOINTS_MAX: usize = 256;
 /// Estimated memory that a cached state does not share with the one before it, apart from its accumulators. Measured
 /// with 8,192 events of small jobs between them.
@@ -46,6 +48,15 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Niceness of replay threads. Under contention they get about a third of the CPU time of a normal thread.
 #[cfg(target_os = "linux")]
 const NICE: i32 = 5;
+
+/// What [`PastStates::complete`] adds to events.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Completion {
+    /// The ledger entries of `credit.voided`, which is the only type that needs a replay for its `data`.
+    Data,
+    /// Also the causes, the sequence number and the hashes of every event.
+    Everything,
+}
 
 /// A point in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -266,40 +277,50 @@ impl PastStates {
             return Err(horizon::error_at(self.hub.log().as_ref(), index).into());
         }
         let read = self.hub.log().read(index).next().await.ok_or(ReadError::Incomplete { from: index })??;
+        // Nothing precedes the log's first batch.
+        if read.batch.expected.batches == 0 {
+            return Ok((Arc::default(), read));
+        }
         let before = Moment::Event(EventIndex(read.batch.expected.events));
         Ok((self.state_at(project, user, before).await?, read))
     }
 
-    /// Adds the ledger entries of `credit.voided` events, which the log does not store, by replaying their batches.
+    /// Adds what the log does not store to rendered events, by replaying their batches.
     ///
     /// # Errors
     /// As for [`PastStates::state_at`].
-    pub async fn complete_voided(
+    pub async fn complete(
         self: &Arc<Self>,
         project: Option<ProjectId>,
         user: Option<UserId>,
         events: &mut [Exported],
+        completion: Completion,
     ) -> Result<(), PastError> {
         let mut incomplete = BTreeMap::new();
         for (position, event) in events.iter().enumerate() {
-            if event.name == "credit.voided" {
+            if completion == Completion::Everything || event.name == "credit.voided" {
                 incomplete.insert(event.place.index, position);
             }
         }
-        for index in Vec::from_iter(incomplete.keys().copied()) {
-            // One replay completes all events of a batch.
-            if !incomplete.contains_key(&index) {
-                continue;
-            }
-            let (before, read) = self.batch_with(project, user, index).await?;
+        while let Some((&first, _)) = incomplete.first_key_value() {
+            let (before, _) = self.batch_with(project, user, first).await?;
             let mut world = Arc::unwrap_or_clone(before);
-            let mut exporter = Exporter::new(index, read.batch.last());
-            let folded = exporter.fold(&mut world, recorded(&read), self.hub.adapters());
-            folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;
-            for replayed in exporter.take() {
-                if let Some(position) = incomplete.remove(&replayed.place.index) {
-                    events[position] = replayed;
+            let mut batches = self.hub.log().read(first);
+            // Go on for as long as the next event is near. Otherwise, another state may be a better start.
+            let mut next = Some(first);
+            while let Some(index) = next {
+                let read = batches.next().await.ok_or(ReadError::Incomplete { from: index })??;
+                let mut exporter = Exporter::new(index, read.batch.last());
+                let folded = exporter.fold(&mut world, recorded(&read), self.hub.adapters());
+                folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;
+                for replayed in exporter.take() {
+                    if let Some(position) = incomplete.remove(&replayed.place.index) {
+                        events[position] = replayed;
+                    }
                 }
+                next = incomplete.keys().next().copied().filter(|next| next.0 <= world.head.events + NEAR_EVENTS);
+                // Avoid starving other requests on this thread.
+                tokio::task::yield_now().await;
             }
         }
         Ok(())

@@ -12,24 +12,27 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
+use forge_event::unit::signed;
 use forge_event::{
     Addresses, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Credits, Digest, EffectId, Epoch, Event,
     EventIndex, JobId, Part, PostReason, Purpose, Rate, ResultReceived, ResultRun, ReusedRange, Role, Run, Runs, Scope,
     ShardId, ShardIndex, TransferId, UserRole, VerificationSetting,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// One side of a double-entry transfer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct LedgerPosting {
+    /// An account, such as `project:p4:available`.
     pub account: String,
     /// Negative if credits left the account.
     pub amount: String,
 }
 
 /// The shards of one attempt that a payment covers.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PaidShards {
     pub agent: String,
     pub attempt: AttemptNumber,
@@ -37,7 +40,7 @@ pub struct PaidShards {
 }
 
 /// How many of a job's shards were verified in each way.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct VerificationCounts {
     pub spot_checked: u64,
     pub structural: u64,
@@ -50,6 +53,8 @@ pub struct Context {
     /// The digest of the idempotency key of the request that caused the event.
     pub idempotency: Option<Digest>,
     pub entries: Vec<LedgerPosting>,
+    /// How many micro-credits the entries take out of a project's accounts, which include the escrow of its jobs.
+    pub cost: i128,
     /// For `credit.accrued`: what the project is charged, and what the provider is paid.
     pub charge_and_payout: (Credits, Credits),
     /// The transfer that reserved the credits of the event's job.
@@ -72,19 +77,26 @@ impl Context {
     fn entries(&self) -> Vec<LedgerPosting> {
         self.entries.clone()
     }
+
+    fn cost(&self) -> Option<String> {
+        Some(signed(self.cost))
+    }
 }
 
 /// Each row is `Variant "type" { field: Type, derived_field: Type = expression }`. A field without an expression is
-/// converted from the event's field of the same name.
+/// converted from the event's field of the same name. In the catalogue of events, it has that field's comment too,
+/// unless it has its own.
 macro_rules! event_data {
     (@value $e:ident $field:ident) => { $e.$field.export() };
     (@value $e:ident $field:ident $value:expr) => { $value };
-    (|$e:ident, $cx:ident| $($variant:ident $name:literal { $($field:ident: $type:ty $(= $value:expr)?),* $(,)? })*) => {
+    (|$e:ident, $cx:ident| $($variant:ident $name:literal {
+        $($(#[$doc:meta])* $field:ident: $type:ty $(= $value:expr)?),* $(,)?
+    })*) => {
         /// The payload of an exported event. IDs, timestamps and credit amounts are strings, as in the REST API, and
         /// binary values are hex-encoded.
-        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+        #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
         pub enum EventData {
-            $(#[doc = concat!("`", $name, "`")] #[serde(rename = $name)] $variant { $($field: $type),* },)*
+            $(#[doc = concat!("`", $name, "`")] #[serde(rename = $name)] $variant { $($(#[$doc])* $field: $type),* },)*
             /// An event whose type publishes all of its fields as they are.
             #[serde(skip)]
             Fields(Event),
@@ -169,16 +181,27 @@ event_data! { |e, cx|
 
     JobSubmitted "job.submitted" {
         job: String = JobId::from_event(cx.index).to_string(), project: String, kind: String, name: Option<String>,
+        /// The name of the job's group, if it has one.
         group: Option<String> = e.group.as_ref().map(|group| group.name.clone()),
+        /// The labels that the client has given the job.
         labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
+        /// The digest of the spec within `body`.
         spec: Digest = Digest::of(&e.spec),
+        /// The digest of `body`.
         request: Digest = Digest::of(canonical_request(e).as_bytes()),
+        /// The most that the job may cost, if the client has set a limit.
         max_credits: Option<String> = e.limits.max_credits().export(),
         inputs: Vec<Digest>,
+        /// The jobs that have to finish first. Each has its `job`, and the `folder` in which its outputs appear.
         after: Vec<Value> = e.after.iter().map(dependency).collect(),
+        /// The mode of verification, unless it is the kind's default.
         verify: Option<VerifyMode> = e.verify.map(VerifyMode::from),
+        /// The digest of the request's `Idempotency-Key`, if it had one.
         idempotency: Option<Digest> = cx.idempotency,
+        /// The spec, the requirements and the limits, with all defaults filled in, as JSON in hex.
         body: String = hex(canonical_request(e).as_bytes()),
+        /// The same as plain JSON. An integer above 2^53 is a string there.
+        body_json: Option<Value> = as_json(canonical_request(e).as_bytes()),
         adapter_version: u16,
     }
     JobDeleted "job.deleted" { project: String, job: String, ended_at: String }
@@ -186,7 +209,9 @@ event_data! { |e, cx|
         project: String, job: String, changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String>,
     }
     JobAdmitted "job.admitted" {
-        job: String, hold: Option<String> = cx.hold.export(),
+        job: String,
+        /// The transfer that has reserved the job's credits.
+        hold: Option<String> = cx.hold.export(),
         reserved: String,
     }
     StagePlanned "stage.planned" {
@@ -206,13 +231,19 @@ event_data! { |e, cx|
     JobReduced "job.reduced" {
         job: String, effect: String = EffectId::Reduce { job: e.job }.to_string(),
         try_number: u8, digest: Digest, bytes: u64,
+        /// The result document in hex, or null if it is stored as a blob.
         document: Option<String> = e.document.as_deref().map(hex),
+        /// The same as plain JSON.
+        document_json: Option<Value> = e.document.as_deref().and_then(as_json),
         summary: Option<String> = e.summary.as_deref().map(hex),
     }
     JobSucceeded "job.succeeded" {
         job: String, digest: Digest, bytes: u64,
+        /// The level of verification that the job has achieved: `standard`, `critical` or `none`.
         assurance: String = cx.assurance().0.into(),
+        /// An upper bound on the fraction of wrong shard results, at 95% confidence. It is 1 if too little was checked.
         error_bound: String = cx.assurance().1,
+        /// How many shards were spot-checked, and how many passed only the structural checks.
         verification: VerificationCounts = VerificationCounts {
             spot_checked: cx.shard_count.saturating_sub(e.structural),
             structural: e.structural,
@@ -220,7 +251,11 @@ event_data! { |e, cx|
         evidence: Digest,
     }
     JobFailed "job.failed" {
-        job: String, code: String = e.failure.code().name().into(), detail: String = message::of_job(e.job, &e.failure),
+        job: String,
+        /// The failure code.
+        code: String = e.failure.code().name().into(),
+        /// A description for people. Its wording may change from one release to the next.
+        detail: String = message::of_job(e.job, &e.failure),
     }
     JobCancelled "job.cancelled" { job: String, reason: Option<String> }
     RetentionChanged "retention.changed" {
@@ -235,6 +270,7 @@ event_data! { |e, cx|
     }
     PreemptionOrdered "preemption.ordered" {
         job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber,
+        /// The job that gets the task's resources. Only auditors see it, because it may be another project's.
         for_job: Option<String> = Some(e.for_job.to_string()),
         for_shard: Option<ShardIndex> = Some(e.for_shard),
     }
@@ -278,10 +314,14 @@ event_data! { |e, cx|
     }
     ResultReceived "result.received" {
         job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, position: u64,
+        /// The digest of each result, in the order of `shards`.
         digests: Vec<Digest> = per_result(e, |run| run.digest),
+        /// For each result, the digest of the assignment that it answers. The agent's signature covers both.
         questions: Option<Vec<Option<Digest>>> = Some(per_result(e, |run| run.question)),
         checks: Checks,
+        /// The total size of the results.
         bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
+        /// Each result in hex, or null if it is stored as a blob. It has the binary encoding of the job's kind.
         inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),
     }
     ResultsSigned "results.signed" { agent: String, upto: u64, head: String, signature: String }
@@ -293,11 +333,11 @@ event_data! { |e, cx|
 
     PricesChanged "prices.changed" {
         version: u32,
+        /// The digest of the price table.
         digest: Digest = digest_of(e),
-        prices: BTreeMap<String, Rate> =
-            e.prices.iter().cloned().collect(),
+        prices: BTreeMap<String, Rate> = e.prices.iter().cloned().collect(),
         payout: Rate, fee: Rate, verification: Rate, gpu_weight: Option<u16> = Some(e.gpu_weight),
-            }
+    }
     CreditIssued "credit.issued" {
         project: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
@@ -311,20 +351,22 @@ event_data! { |e, cx|
     CreditAccrued "credit.accrued" {
         transfer: String = cx.transfer(), job: String, provider: String, purpose: Purpose, results: Vec<PaidShards>,
         count: u64, rate: Rate,
+        /// The price of the results, whoever pays it. For what the project has paid, use `cost`.
         charge: String = cx.charge_and_payout.0.to_string(),
+        /// What the provider has earned.
         payout: String = cx.charge_and_payout.1.to_string(),
-        prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
+        cost: Option<String> = cx.cost(), prices: u32, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditVoided "credit.voided" {
         project: String, transfer: String = cx.transfer(), of: String, job: String, results: Vec<PaidShards>,
-        entries: Vec<LedgerPosting> = cx.entries(),
+        cost: Option<String> = cx.cost(), entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditReleased "credit.released" {
         project: String, transfer: String = cx.transfer(), of: String, job: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditRefunded "credit.refunded" {
-        project: String,
+        project: String, cost: Option<String> = cx.cost(),
         transfer: String = cx.transfer(), job: String, amount: String, entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditPosted "credit.posted" {
@@ -339,7 +381,7 @@ event_data! { |e, cx|
     ReviewSettled "review.settled" { agent: String, project: String, refund: String }
     CreditReturned "credit.returned" {
         provider: String, transfer: String = cx.transfer(), agent: String, project: String, amount: String,
-        hub_share: String, entries: Vec<LedgerPosting> = cx.entries(),
+        hub_share: String, cost: Option<String> = cx.cost(), entries: Vec<LedgerPosting> = cx.entries(),
     }
     CreditShared "credit.shared" {
         provider: String, transfer: String = cx.transfer(), job: String, agent: String, amount: String,
@@ -401,6 +443,11 @@ impl EventData {
             _ => None,
         }
     }
+}
+
+/// Parses bytes if they are JSON.
+fn as_json(bytes: &[u8]) -> Option<Value> {
+    serde_json::from_slice(bytes).ok()
 }
 
 /// The log run-length encodes identical results; an export lists each one.

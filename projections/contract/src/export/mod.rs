@@ -48,5 +48,7 @@ pub struct Exported {
     pub by: Option<RequestOrigin>,
     /// Digest of the log head after the batch; set only on the batch's last event.
     pub head: Option<Digest>,
+    /// Digests of the log head before and after the batch; `None` unless the event was replayed.
+    pub chain: Option<(Digest, Digest)>,
     pub data: EventData,
 }

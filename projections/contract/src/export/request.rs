@@ -6,6 +6,7 @@ use alloc::string::String;
 use forge_event::{
     Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Requirements, TaskCheckpoint, Verify,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -80,7 +81,7 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
 }
 
 /// A verification mode, as clients write it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "mode", rename_all = "snake_case")]
 pub enum VerifyMode {
     None,

@@ -8,6 +8,7 @@ mod payment_rules;
 mod rows;
 
 use fake::ADAPTERS;
+use forge_api::event::LogEntry;
 use forge_event::{
     Addresses, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks, ClockRead,
     Clocks, Credits, Digest, DurationMs, Elapsed, Epoch, Event, EventBatch, EventIndex, Fact, JobChange, JobChanged,
@@ -20,6 +21,9 @@ use forge_projections::adapter::Adapter;
 use forge_projections::export::{EventPlace, Exported, render};
 use forge_projections::{RecordedBatch, Rejection, World, leader_started};
 use payment_rules::PaymentRules;
+use serde_json::json;
+use std::fs::File;
+use std::io::Write;
 
 /// Log time of the first batch.
 pub const START: Timestamp = Timestamp(1_000_000);
@@ -161,6 +165,12 @@ impl Hub {
             })
             .expect("the follower should accept the leader's batch");
         self.rows.record(&self.follower);
+        // `tests/description/events.py` takes its examples of rare events from these tests.
+        if let Some(path) = std::env::var_os("EVENTS_FILE") {
+            let lines = self.exported.iter().map(|event| format!("{}\n", json!(LogEntry::for_auditor(event))));
+            let mut file = File::options().append(true).create(true).open(path).expect("EVENTS_FILE is writable");
+            file.write_all(String::from_iter(lines).as_bytes()).expect("EVENTS_FILE is writable");
+        }
     }
 
     /// Commits a batch of only those facts that are admitted, renumbering result positions to match.

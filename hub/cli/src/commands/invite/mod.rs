@@ -26,6 +26,7 @@ use serde_json::json;
 #[command(after_help = "Examples:
   forge invite ben                a colleague, until `forge user remove ben`
   forge invite self               yourself, on another computer
+  forge invite eva --auditor      someone who reads everything and changes nothing
   forge invite --agent            any number of the team's machines
   forge invite --node             another node of the hub
   forge invite --provider acme    one machine that you need not trust
@@ -44,6 +45,9 @@ pub struct Invite {
     /// Let them manage the whole hub, including its machines
     #[arg(long, conflicts_with_all = MACHINES)]
     operator: bool,
+    /// Let them read the log and every project's jobs and accounts, but no files, and change nothing
+    #[arg(long, conflicts_with_all = MACHINES, conflicts_with_all = ["admin", "operator", "again", "project"])]
+    auditor: bool,
     /// Give another key to the user who already has this name
     #[arg(long, conflicts_with_all = MACHINES)]
     again: bool,
@@ -149,7 +153,8 @@ async fn for_person(
 ) -> Result<invitation::Line, Failure> {
     let client = &session.client;
     let ca_pem = context.ca.as_ref().map(std::fs::read_to_string).transpose().context("reading the CA certificate")?;
-    let users = client.list::<User>("/v1/users", usize::MAX).await?.data;
+    // An auditor is not among the project's users, and so cannot be mistaken for one of them.
+    let users = if options.auditor { Vec::new() } else { client.list::<User>("/v1/users", usize::MAX).await?.data };
     let existing = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
     // Require `--again` for a name in use, so that a namesake does not get that user's account by accident.
     if !options.again && existing.is_some_and(|user| user.state == UserState::Active && user.id != caller.id) {
@@ -174,6 +179,7 @@ async fn for_person(
         name: name.into(),
         role: if options.admin || options.operator { Some(UserRole::Admin.to_string()) } else { None },
         scopes: scopes.map(|scopes| scopes.iter().map(Scope::to_string).collect()),
+        auditor: options.auditor.then_some(true),
         ttl: options.ttl.clone(),
     };
     let NewKey { id, key, expires_at, .. } = client.post("/v1/invitations", &request).await?;
@@ -213,6 +219,7 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     context.project = key.as_ref().and_then(|key| key.project_name.clone());
     let name = Contexts::add(&preferred_name, context)?;
     let url = session.client.current_node();
+    let is_auditor = key.as_ref().is_some_and(|key| key.scopes == Scope::OF_AUDITOR);
     let user = key.and_then(|key| key.user_name);
     let as_user = output::join(&user, "", |user| format!(" as {user}"));
     if format.is_json() {
@@ -220,8 +227,12 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     } else {
         output::note(format, &format!("joined {url}{as_user}; saved as context \"{name}\""));
     }
-    session.warn_of_other_keys().await;
-    output::next_steps(format, &["forge run -- echo hello".into()]);
+    if is_auditor {
+        output::next_steps(format, &["forge project list".into(), "forge audit events".into()]);
+    } else {
+        session.warn_of_other_keys().await;
+        output::next_steps(format, &["forge run -- echo hello".into()]);
+    }
     Ok(0)
 }
 

@@ -35,6 +35,9 @@ pub struct Filters {
     /// Filter by state (comma-separated), e.g. running,queued
     #[arg(long)]
     state: Option<String>,
+    /// Only jobs whose results have been recalled
+    #[arg(long)]
+    recalled: bool,
     /// Only jobs submitted since this timestamp, date or duration, e.g. 2h
     #[arg(long, value_name = "TIME", value_parser = time)]
     since: Option<Timestamp>,
@@ -52,6 +55,7 @@ impl Filters {
     pub fn is_search(&self) -> bool {
         [&self.name, &self.group, &self.command, &self.file, &self.search].into_iter().any(Option::is_some)
             || !self.labels.is_empty()
+            || self.recalled
     }
 
     /// Returns the name of the group, if it is looked for only among the caller's own.
@@ -91,6 +95,7 @@ impl Filters {
             ("group", self.group.clone()),
             ("kind", self.kind.clone()),
             ("state", self.state.clone()),
+            ("recalled", self.recalled.then(|| "true".into())),
             ("created_after", self.since.map(|since| since.to_string())),
             ("created_before", self.until.map(|until| until.to_string())),
             ("search", self.search.clone()),

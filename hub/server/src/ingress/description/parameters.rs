@@ -35,7 +35,7 @@ pub fn shared() -> Value {
             "project",
             "query",
             json!({"type": "string", "minLength": 1}),
-            "The ID or name of the project to act on. The default is the key's own, and only an operator's key can select another",
+            "The ID or name of the project to act on. The default is the key's own, and only an operator or an auditor can select another",
         ),
         (
             "consistency",

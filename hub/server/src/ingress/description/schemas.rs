@@ -1,6 +1,7 @@
-//! The schemas that utoipa cannot derive: each job kind's request and result, and the short forms of a submission.
+//! The schemas that utoipa cannot derive: each job kind's request and result, the short forms of a submission, and the
+//! types of events.
 
-use forge_api::shorthand;
+use forge_api::{catalogue, shorthand};
 use forge_spec::fields::{Presence, Type, integer};
 use forge_spec::results::{File, Float};
 use serde_json::{Map, Value, json};
@@ -11,6 +12,7 @@ pub fn complete(schemas: &mut Value) {
     add_short_forms(schemas);
     split_job_request(schemas);
     add_results(schemas);
+    add_events(schemas);
     for (name, schema) in schemas.as_object_mut().into_iter().flatten() {
         visit(schema, &allow_any_fields);
         visit(schema, &move_default_to_description);
@@ -136,6 +138,14 @@ fn add_results(schemas: &mut Value) {
         schemas[&name]["description"] = format!("The result of a `{}` job.", kind.name).into();
     }
     schemas["ResultDocument"] = union_by_kind(mapping);
+}
+
+/// Replaces `LogEntry` by a union with one schema for each type of event.
+fn add_events(schemas: &mut Value) {
+    for (name, schema) in catalogue::schemas("#/components/schemas/") {
+        schemas[name] = schema;
+    }
+    schemas["Page_LogEntry"]["properties"]["data"]["items"] = reference("LogEntry");
 }
 
 /// Like [`Type::schema`], but types that all kinds share are added to `schemas` and referenced.

@@ -31,7 +31,6 @@ const UNSTABLE_FIELDS: &[(&str, &[&str])] = &[
     ("Explanation", &["funnel", "agents", "pools"]),
     ("Plan", &["replication", "capacity", "rejected_agents"]),
     ("Job", &["metadata", "plan_digest"]),
-    ("LogEntry", &["data"]),
 ];
 
 /// The `null` kind exists for benchmarks, and the spec of a Python job is private to the Python client.

@@ -17,7 +17,7 @@ use forge_api::requests::{
     self, ClearanceRequest, EnrolmentRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest,
 };
 use forge_event::{
-    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, Permission, ProviderId, Timestamp, TrustLevel,
+    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
     TrustLevelRequested,
 };
 use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
@@ -52,10 +52,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let boolean = |text: &str| text.parse::<bool>().map_err(|_| "expected true or false");
     let slow = request.parse_parameter("slow", boolean)?;
     let under_review = request.parse_parameter("under_review", boolean)?;
-    let is_operator = request.may(Permission::OperateCluster);
+    let sees_reviews = request.access.sees_all_projects();
     request
         .respond(|world| {
-            let has_reviews = |id| is_operator && world.ledger.reviews(id).next().is_some();
+            let has_reviews = |id| sees_reviews && world.ledger.reviews(id).next().is_some();
             let agents = paging.in_order(world.agents.iter()).filter(|(id, agent)| {
                 let trust_level = || world.verification.trust()[*id].trust_level;
                 paging.includes(id.0)

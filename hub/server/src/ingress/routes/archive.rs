@@ -28,7 +28,7 @@ use std::ops::RangeInclusive;
         ("failed" = Option<bool>, Query, description = "Download what the tasks that did not succeed have left, instead")),
     responses((status = 200, description = "The archive", content_type = "application/gzip",
         headers(("Forge-Warning" = Option<String>, description = "What the archive lacks, if anything")))),
-    security(("key" = ["read-jobs"])))]
+    security(("key" = ["read-outputs"])))]
 pub async fn download(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let tasks = request.parse_parameter("tasks", task_range)?;
     let is_failed_only = request.parse_parameter("failed", str::parse::<bool>)? == Some(true);

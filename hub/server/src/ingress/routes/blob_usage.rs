@@ -4,17 +4,16 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use crate::records;
 use forge_api::blob::Usage;
-use forge_event::Permission;
 
 /// Returns the size of the project's files, and the 100 jobs that hold the most.
 ///
-/// With `cluster:admin` and without `project`, it covers all projects.
+/// With `cluster:admin` or `audit:read`, and without `project`, it covers all projects.
 #[utoipa::path(get, path = "/v1/blobs/usage", operation_id = "getBlobUsage", tag = "blobs",
     responses((status = 200, body = Usage)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
-    let is_admin = request.may(Permission::OperateCluster);
-    let project = if is_admin { request.requested_project()? } else { Some(request.project()?) };
+    let sees_all = request.access.sees_all_projects();
+    let project = if sees_all { request.requested_project()? } else { Some(request.project()?) };
     let snapshot = view.snapshot();
     let index = snapshot.index();
     let usage = records::blobs::usage(&request, snapshot, project).await?;

@@ -1,14 +1,16 @@
 //! Events, as pages or as server-sent event streams.
 
 use crate::handle::horizon;
+use crate::ingress::client_version;
 use crate::ingress::event_stream::{self, EventFilter, EventStream};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::history::{PAGE_EVENTS_MAX, Scan, history_problem};
+use crate::storage::past::Completion;
 use axum::http::{HeaderValue, StatusCode};
-use forge_api::event::LogEntry;
+use forge_api::event::{LogEntry, WITHOUT_REPLAY};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::{EventIndex, JobId, Permission};
@@ -22,12 +24,16 @@ const NOW: &str = "now";
 /// `Accept: text/event-stream`, past events are followed by new ones as they occur, and `after=now` leaves out the past
 /// ones. After a `bye` event or a dropped connection, reconnect to any node with `Last-Event-ID`.
 ///
+/// With `audit:read`, each event is exactly as in an export. Its causes, its `seq` and the hashes take a replay of the
+/// log, which can be slow at first on a large cluster. `Prefer: return=minimal` leaves them out.
+///
 /// To follow only the state and the progress of one job, `GET /v1/jobs/{id}/watch` is simpler.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
     params(("subject" = Option<String>, Query, description = "Only the events of the job or other object with this ID"),
         ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
         ("after" = Option<String>, Query, description = "Only events after this log index. With `now`, only those that have yet to happen"),
         ("Last-Event-ID" = Option<String>, Header, description = "Resume a stream after the event with this `id`. It takes precedence over `after`"),
+        ("Prefer" = Option<String>, Header, description = "`return=minimal` leaves out the fields that take a replay of the log"),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "text/event-stream")))),
@@ -35,7 +41,8 @@ const NOW: &str = "now";
 pub async fn all(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let provider = request.access.provider;
-    let is_auditor = request.may(Permission::ReadLog) && request.parameter("project").is_none();
+    let is_auditor = request.may(Permission::ReadLog);
+    let covers_cluster = is_auditor && request.parameter("project").is_none();
     let mut job = None;
     let mut subject = None;
     if let Some(text) = request.parameter("subject") {
@@ -44,16 +51,25 @@ pub async fn all(request: ApiRequest) -> ApiResult {
             Err(_) => subject = Some(text.to_string()),
         }
     }
-    let project = if is_auditor || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
-    if !is_auditor && let Some(id) = job {
+    let project = if covers_cluster || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
+    if !covers_cluster && let Some(id) = job {
         view.find_job(&request, &id.to_string(), |_| Ok(()))?;
     }
     let types = event_stream::requested_types(&request)?;
     // A job's ID is the index of its first event, so start just before that.
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
     let sees_spot_checks = request.may_see_agents();
-    let filter = EventFilter { job, types, project, provider, subject, sees_spot_checks, user: request.user };
+    let completion = if is_auditor && wants_replay(&request) { Completion::Everything } else { Completion::Data };
+    let user = request.user;
+    let filter = EventFilter { job, types, project, provider, subject, sees_spot_checks, is_auditor, completion, user };
     respond(request, view, filter, start).await
+}
+
+/// Returns whether the caller has a use for the fields that take a replay. The clients of 0.3 never got them here.
+fn wants_replay(request: &ApiRequest) -> bool {
+    let mut preferences = request.headers.get_all("prefer").iter().filter_map(|value| value.to_str().ok());
+    let prefers_minimal = preferences.any(|preference| preference.contains(WITHOUT_REPLAY));
+    !prefers_minimal && !client_version::is_release_0_3(&request.headers)
 }
 
 /// Responds with the matching events after `start`: as a stream or as a page, depending on `Accept`.
@@ -111,7 +127,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         }
     }
     let has_oldest_events = is_first_page || (paging.descending && next_page_cursor.is_none());
-    let data = data.iter().map(LogEntry::for_client).collect();
+    let data = data.iter().map(|event| filter.entry(event)).collect();
     let next_page_token = next_page_cursor.map(|last| paging.token(last.0));
     let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
     let mut response = response::json(StatusCode::OK, &page);

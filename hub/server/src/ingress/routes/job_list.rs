@@ -12,7 +12,7 @@ use forge_api::text;
 use forge_event::{EventIndex, KeyId};
 use forge_projections::jobs::JobState;
 
-const FILTERS: [&str; 13] = [
+const FILTERS: [&str; 14] = [
     "state",
     "kind",
     "name",
@@ -26,6 +26,7 @@ const FILTERS: [&str; 13] = [
     "owner",
     "created_after",
     "created_before",
+    "recalled",
 ];
 
 fn parse_filter(request: &ApiRequest) -> Result<JobFilter, ApiError> {
@@ -60,6 +61,7 @@ fn parse_filter(request: &ApiRequest) -> Result<JobFilter, ApiError> {
         labels: request.parameters_with_prefix("label.").map(|(name, value)| (name.into(), value.into())).collect(),
         created_after: request.parse_parameter("created_after", text::time)?,
         created_before: request.parse_parameter("created_before", text::time)?,
+        is_recalled: request.parse_parameter("recalled", str::parse::<bool>)?,
     })
 }
 

@@ -14,7 +14,7 @@ use forge_api::Problem;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::submit::JobRequest;
-use forge_event::{EventIndex, JobId};
+use forge_event::{EventIndex, JobId, Permission};
 
 /// Submits a job.
 ///
@@ -92,9 +92,11 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (index, etag, mut job, job_id, record) =
         view.find_job(&request, &id, |job| Ok((job.index(), job.etag(), job.detailed(), job.id, job.record.clone())))?;
     job.wait_timed_out = wait_timed_out;
-    // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
-    // outage.
-    if let Ok(Some(env)) = variables::reveal(&request, job_id, &record).await
+    // An auditor's key never gets the values of variables, even if another key of the same user has submitted the job.
+    let is_insider = request.key_project == Some(record.project()) || request.may(Permission::OperateCluster);
+    // Omit the values if their blob is unreadable, so that the job can still be watched during a storage outage.
+    if is_insider
+        && let Ok(Some(env)) = variables::reveal(&request, job_id, &record).await
         && let Some(submitted) = &mut job.request
     {
         submitted["spec"]["env"] = env;

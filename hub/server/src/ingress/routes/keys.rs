@@ -74,9 +74,20 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let mut fact = user::invitation(&body, request.hub().clock().now())?;
     request.wait_for_consistency().await?;
-    fact.project = Some(request.project()?);
+    if body["auditor"] == true {
+        request.require(Permission::OperateCluster)?;
+    } else {
+        fact.project = Some(request.project()?);
+    }
     // The label is the invitee's name. If that user exists, the request must not ask for a different role.
     fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
+    // An auditor must not become a user who does more, and whose jobs and variables would then be theirs.
+    if let (None, Some(user)) = (fact.project, fact.user)
+        && request.hub().read(|world| world.tenants.users().keys_of(user).any(|(_, key)| key.scopes != fact.scopes))
+    {
+        let detail = format!("`{}` is already a user, and not only an auditor", fact.label);
+        return Err(Problem::new(Code::InvalidTransition, detail).with_fix("choose another name").into());
+    }
     let role = request.hub().read(|world| Some(world.tenants.users().get(fact.user?)?.role));
     if let Some(role) = role.filter(|role| *role != fact.role && !body["role"].is_null()) {
         let detail = format!("`{}` is already a user, with the role `{role}`", fact.label);

@@ -13,10 +13,9 @@ use forge_api::cluster::StateDigest;
 use forge_api::event::LogEntry;
 use forge_api::page::{Page, PageParams};
 use forge_api::{Code, Problem};
-use forge_event::{EventIndex, Head};
+use forge_event::EventIndex;
 use forge_log::{Handover, ReadError, SnapshotBytes};
 use forge_projections::World;
-use forge_projections::export::Exported;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -24,10 +23,10 @@ use std::sync::Arc;
 /// Bytes of a snapshot that are read at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Lists log entries with their hash chain digests.
+/// Lists a range of the log.
 ///
-/// The log has the events of all projects. Each entry comes with the hash chain's digests before and after its batch.
-/// To verify the log, export it instead.
+/// The log has the events of all projects. `GET /v1/events` returns them in the same form, and can filter them. To
+/// verify the log, export it instead.
 #[utoipa::path(get, path = "/v1/log", operation_id = "readLog", tag = "log",
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), PageParams),
     responses((status = 200, body = Page<LogEntry>)), security(("key" = ["read-log"])))]
@@ -85,15 +84,7 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
         ReplayEnd::Including(EventIndex(to)),
     )
     .await?;
-    let each = |events: Vec<Exported>, before: &Head, after: &Head| {
-        for event in events {
-            let entry = LogEntry::for_auditor(&event);
-            let hash = Some(after.digest.to_string());
-            let previous_hash = Some(before.digest.to_string());
-            data.push(LogEntry { hash, previous_hash, ..entry });
-        }
-    };
-    replay.for_each(each).await?;
+    replay.for_each(|event| data.push(LogEntry::for_auditor(event))).await?;
     Ok(data)
 }
 

@@ -38,7 +38,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Lists the projects visible to the API key.
 ///
-/// An operator's key sees all projects, and any other key only its own.
+/// An operator's or an auditor's key sees all projects, and any other key only its own.
 #[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = ["read-project"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {

@@ -18,7 +18,7 @@ use forge_api::task_log::{LogChunk, LogStream};
         ("offset" = Option<u64>, Query, description = "How many of the bytes that the program wrote to skip. Default: 0"),
         ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If another one has taken its place, the log restarts from 0"),
         ("of_attempt" = Option<u16>, Query, description = "Read the log of this attempt only")),
-    responses((status = 200, body = LogChunk)), security(("key" = ["read-jobs"])))]
+    responses((status = 200, body = LogChunk)), security(("key" = ["read-outputs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let named = |name: &str| LogStream::ALL.into_iter().find(|stream| stream.name() == name);
     let stream = request.parse_parameter("stream", |name| named(name).ok_or("expected `stdout` or `stderr`"))?;

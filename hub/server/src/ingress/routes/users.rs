@@ -27,7 +27,7 @@ pub(super) fn find(
     let id = if name == "self" { request.user } else { name.parse().ok().or(users.named(project, name)) };
     if let Some(id) = id
         && let Some(user) = users.get(id)
-        && (Some(id) == request.user || request.key_record.sees(user.project))
+        && (Some(id) == request.user || request.access.sees_all_projects() || request.key_record.sees(user.project))
     {
         return Ok(id);
     }

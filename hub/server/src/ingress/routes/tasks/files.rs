@@ -32,7 +32,7 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         ("failed" = Option<bool>, Query, description = "Only the changes of tasks that did not succeed"),
         ("declared" = Option<bool>, Query, description = "Let the declared outputs of your own job replace files, and have protected names"),
         ("strict" = Option<bool>, Query, description = "Also refuse new code, and replace no configuration or executable")),
-    responses((status = 200, body = WorkdirChanges)), security(("key" = ["read-jobs"])))]
+    responses((status = 200, body = WorkdirChanges)), security(("key" = ["read-outputs"])))]
 pub async fn changes(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let is_set = |name| request.parse_parameter(name, str::parse::<bool>).map(|value| value == Some(true));
     let query = workdir::Query {
@@ -74,7 +74,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
         ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
         ("Range" = Option<String>, Header)),
-    responses(Download), security(("key" = ["read-jobs"])))]
+    responses(Download), security(("key" = ["read-outputs"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;
@@ -100,7 +100,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),
-    responses(Download), security(("key" = ["read-jobs"])))]
+    responses(Download), security(("key" = ["read-outputs"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;

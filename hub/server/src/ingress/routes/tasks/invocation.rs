@@ -11,7 +11,7 @@ use forge_api::invocation::TaskInvocation;
 /// Returns the command, variables, inputs and software of one task, whether or not it has run.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/invocation", operation_id = "getTaskInvocation", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
-    responses((status = 200, body = TaskInvocation)), security(("key" = ["read-jobs"])))]
+    responses((status = 200, body = TaskInvocation)), security(("key" = ["read-outputs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let view = request.wait_for_consistency().await?;
     let job = view.job(&request, &id)?;

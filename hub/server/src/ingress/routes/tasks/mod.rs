@@ -110,7 +110,7 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
     responses((status = 200, description = "The frames", content_type = "application/octet-stream",
         headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow"),
             ("Forge-Value-Digest" = String, description = "The digest of the last frame's value, if that is a large blob of its own")))),
-    security(("key" = ["read-jobs"])))]
+    security(("key" = ["read-outputs"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let wait = LongPoll::parse(&request)?;

@@ -1,0 +1,188 @@
+//! `forge audit follow`, which runs a command for each event, in order and at least once.
+//!
+//! A file holds the *cursor*: the index up to which all events have been handled. It moves past an event only after the
+//! command has succeeded, so a follower that is killed repeats at most that one event.
+//!
+//! The follower asks for pages instead of keeping a stream open. A page says how far the hub has searched even if
+//! nothing matched, so the cursor keeps up with the log. Pruning old events then does not look like a loss to a follower
+//! of rare ones.
+
+use crate::session::Session;
+use crate::terminal::fail::{CommandResult, Failure, OTHER};
+use crate::terminal::output;
+use anyhow::Context as _;
+use forge_api::event::LogEntry;
+use forge_api::page::{LIMIT_MAX, Page};
+use forge_api::{Code, Problem};
+use forge_client::{Body, Error, RetryPolicy, path};
+use std::ffi::OsString;
+use std::fs::{File, TryLockError};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::time::sleep;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a failed command runs again. It doubles with each failure.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+#[derive(clap::Args)]
+#[command(after_help = "Examples:
+  forge audit follow --cursor jobs.cursor --type job.succeeded,job.failed -- ./notify.sh
+  forge audit follow --cursor all.cursor --after-event 0 -- tee -a events.ndjson
+
+The command gets each event as one line of JSON on stdin. If it fails, it runs again for the same event until it succeeds.")]
+pub struct Follow {
+    /// File that remembers the last handled event, so that the next run continues there
+    #[arg(long, value_name = "FILE")]
+    cursor: PathBuf,
+    /// Filter by event type (comma-separated); a trailing `*` matches any suffix
+    #[arg(long = "type", value_name = "TYPE")]
+    types: Option<String>,
+    /// Where to start if the cursor file is new [default: now]
+    #[arg(long, value_name = "INDEX")]
+    after_event: Option<u64>,
+    /// The program to run for each event, and its arguments
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+/// Handles events until the process is stopped.
+///
+/// # Errors
+/// If the cursor is unusable, the command cannot be started, or the hub refuses the request.
+pub async fn run(session: &Session, options: Follow) -> CommandResult {
+    if session.global.at.is_some() {
+        return Err(Failure::usage("`forge audit follow` waits for new events, so it does not accept `--at`"));
+    }
+    session.client.set_retry_policy(RetryPolicy::Unlimited);
+    let mut cursor = Cursor::open(&options.cursor)?;
+    if cursor.index.is_none() {
+        let start = match options.after_event {
+            Some(index) => index,
+            None => session.client.get::<Page<LogEntry>>("/v1/events?after=now").await?.as_of_index,
+        };
+        cursor.advance(start)?;
+    }
+    loop {
+        catch_up(session, &options, &mut cursor).await?;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Handles the events from the cursor to the end of the log, or else to the end of a gap in it.
+async fn catch_up(session: &Session, options: &Follow, cursor: &mut Cursor) -> Result<(), Failure> {
+    let after = cursor.index.unwrap_or_default();
+    let filters =
+        [("type", options.types.clone()), ("after", Some(after.to_string())), ("limit", Some(LIMIT_MAX.to_string()))];
+    let first_page = path("/v1/events", &filters);
+    let mut token = None;
+    loop {
+        let page = session.client.get::<Page<Body<LogEntry>>>(&path(&first_page, &[("page_token", token)])).await;
+        let page = match page {
+            Err(Error::Problem(problem)) => return skip_gap(problem, cursor),
+            page => page?,
+        };
+        if page.as_of_index < after {
+            let detail = format!("the cursor is at event {after}, but the log ends at event {}", page.as_of_index);
+            let fix = format!("if this is another cluster, delete {}", options.cursor.display());
+            return Err(Failure::usage(detail).with_fix(fix));
+        }
+        for event in &page.data {
+            deliver(&options.command, event).await?;
+            cursor.advance(event.index)?;
+        }
+        token = page.next_page_token;
+        if token.is_none() {
+            return cursor.advance(page.as_of_index);
+        }
+    }
+}
+
+/// Reports events that the hub no longer has, and moves the cursor past them. Any other problem is returned.
+fn skip_gap(problem: Problem, cursor: &mut Cursor) -> Result<(), Failure> {
+    let (field, reason) = match problem.code {
+        Code::HistoryPruned => ("pruned_index", "have been pruned"),
+        Code::HistoryBeforeUpgrade => ("last_index", "precede an upgrade"),
+        _ => return Err(problem.into()),
+    };
+    let Some(last) = problem.more.get(field).and_then(|index| index.as_u64()) else { return Err(problem.into()) };
+    let first = cursor.index.unwrap_or_default() + 1;
+    if first <= last {
+        output::warn(&format!("skipping events {first} to {last}, which {reason}; only an export still has them"));
+    }
+    cursor.advance(last)
+}
+
+/// Runs the command for an event until it succeeds.
+async fn deliver(command: &[OsString], event: &Body<LogEntry>) -> Result<(), Failure> {
+    let line = format!("{}\n", output::to_json(event));
+    let mut delay = RETRY_DELAY_MIN;
+    loop {
+        let cannot_run = |error| Failure::new(OTHER, "failed", format!("cannot run {}: {error}", command[0].display()));
+        let status = run_once(command, &line).await.map_err(cannot_run)?;
+        if status.success() {
+            return Ok(());
+        }
+        let seconds = delay.as_secs();
+        output::warn(&format!("the command failed for event {} ({status}); trying again in {seconds} s", event.index));
+        sleep(delay).await;
+        delay = RETRY_DELAY_MAX.min(2 * delay);
+    }
+}
+
+async fn run_once(command: &[OsString], input: &str) -> std::io::Result<ExitStatus> {
+    let mut program = tokio::process::Command::new(&command[0]);
+    let mut child = program.args(&command[1..]).stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let mut stdin = child.stdin.take().expect("stdin is a pipe");
+    let feed = async move {
+        // A command need not read its input, so only its exit status counts.
+        let _ = stdin.write_all(input.as_bytes()).await;
+        drop(stdin);
+        std::future::pending().await
+    };
+    tokio::select! { biased;
+        status = child.wait() => status,
+        never = feed => never,
+    }
+}
+
+/// The index of the last handled event, in a file that this process has locked.
+struct Cursor {
+    file: File,
+    /// `None` while the file is empty.
+    index: Option<u64>,
+}
+
+impl Cursor {
+    fn open(path: &Path) -> Result<Cursor, Failure> {
+        let name = path.display();
+        let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
+        let file = file.with_context(|| format!("opening {name}"))?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => return Err(Failure::usage(format!("another follower is using {name}"))),
+            locked => locked.with_context(|| format!("locking {name}"))?,
+        }
+        let text = std::io::read_to_string(&file).with_context(|| format!("reading {name}"))?;
+        if text.is_empty() {
+            return Ok(Cursor { file, index: None });
+        }
+        let not_a_cursor = |_| Failure::usage(format!("{name} is not a cursor, which has only the index of an event"));
+        Ok(Cursor { index: Some(text.trim().parse().map_err(not_a_cursor)?), file })
+    }
+
+    /// Saves `index`, unless the cursor is already past it.
+    fn advance(&mut self, index: u64) -> Result<(), Failure> {
+        if self.index >= Some(index) {
+            return Ok(());
+        }
+        // An index never gets shorter, so one small write replaces the last, and a crash leaves either of them.
+        self.file.write_all_at(format!("{index}\n").as_bytes(), 0).context("saving the cursor")?;
+        self.file.sync_data().context("saving the cursor")?;
+        self.index = Some(index);
+        Ok(())
+    }
+}
