@@ -39,6 +39,7 @@ SLOW = {
 # The programs that a page needs, other than those of any machine that can build `forge`.
 PROGRAMS = {
     str(ROOT / "README.md"): ["curl", "jq"],
+    "audit.md": ["jq"],
     "data.md": ["curl", "weed"],
     "files.md": ["make"],
     "integrating.md": ["curl", "jq"],
