@@ -31,7 +31,7 @@ class Rest:
     key: str
 
     def open(self, method, path, body=None, headers=None):
-        """Return the response unread. A `body` of bytes is sent as a file, text as JSON, and anything else is encoded."""
+        """Return the response unread. A `body` of bytes is sent as a file, text as JSON; anything else is encoded."""
         kind = "application/octet-stream" if isinstance(body, bytes) else "application/json"
         if not isinstance(body, bytes | None):
             body = (body if isinstance(body, str) else json.dumps(body)).encode()

@@ -1,8 +1,8 @@
 """Sends the examples of the REST reference to a hub, and compares its responses with theirs.
 
 An exchange in `examples.json` names its operation, and may have `path` parameters, a `query`, a JSON `request` or the
-name of a file to `upload`. Its `response` is what a hub has answered. The IDs and digests in that are replaced by those of
-this run in all later exchanges. UPDATE_EXAMPLES=1 records the responses anew, and the hub then has to be rebuilt.
+name of a file to `upload`. Its `response` is what a hub has answered. The IDs and digests in that are replaced by those
+of this run in all later exchanges. UPDATE_EXAMPLES=1 records the responses anew, and the hub then has to be rebuilt.
 """
 
 import json

@@ -34,7 +34,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
   forge audit follow --cursor jobs.cursor --type job.succeeded,job.failed -- ./notify.sh
   forge audit follow --cursor all.cursor --after-event 0 -- tee -a events.ndjson
 
-The command gets each event as one line of JSON on stdin. If it fails, it runs again for the same event until it succeeds.")]
+The command gets each event as one line of JSON on stdin.
+If it fails, it runs again for the same event until it succeeds.")]
 pub struct Follow {
     /// File that remembers the last handled event, so that the next run continues there
     #[arg(long, value_name = "FILE")]
