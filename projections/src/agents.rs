@@ -111,6 +111,9 @@ pub struct Agent {
     /// The process that had the latest session, if the agent could tell.
     #[serde(default)]
     pub process: Option<ProcessId>,
+    /// Whether the agent's provider has given it up, so that it cannot connect again.
+    #[serde(default)]
+    pub is_retired: bool,
 }
 
 impl Agent {
@@ -406,6 +409,7 @@ impl Agents {
                 session.is_shutting_down = true;
             }
             Event::AgentUndrained(e) => self.set_drain(e.agent, None),
+            Event::AgentRetired(e) => self.agent_mut(e.agent).is_retired = true,
             other => unreachable!("{} is not an event about agents", other.name()),
         }
     }

@@ -34,6 +34,8 @@ def populate(hub):
               "years_simulated": 10_000, "return_periods": [10, 50, 100, 200, 500]}
     climate = {"members": [hub.upload(waves)], "layout": "netcdf", "var": "t", "lat": "from_file", "weights": "sqrt_cos_lat",
                "modes": 2, "mask": "fill", "outputs": ["eigenvalues", "eofs", "pcs"]}
+    # The first jobs' earnings can be paid out at once, and those of later ones are held.
+    hub.call("PATCH", "/v1/verification", {"holding_days": 0}, hub.admin_key)
     done = [
         hub.submit("call-105", "monte_carlo", option, labels={"team": "desk", "run": "7"}, verify=CHECKED, shard_cells=40_000),
         hub.submit("product", "blas", {"op": "gemm", "dtype": "f64", **matrix}),
@@ -54,6 +56,7 @@ def populate(hub):
     states = {hub.wait(job) for job in done}
     assert states == {"succeeded"}, states
     assert hub.wait(failed) == "failed"
+    hub.call("PATCH", "/v1/verification", {"holding_days": None}, hub.admin_key)
 
     add_commands(hub, option)
     add_python_job(hub)

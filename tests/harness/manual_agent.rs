@@ -101,6 +101,12 @@ impl ManualAgent {
         self.control.write_all(&frame::encode(&message)).await.expect("the session is up");
     }
 
+    /// Says that the agent is leaving, and returns how the hub then ends the connection.
+    pub async fn leave(mut self) -> quinn::ConnectionError {
+        self.control.write_all(&frame::encode(&AgentToHub::Leaving)).await.expect("the session is up");
+        self.connection.closed().await
+    }
+
     /// Reports the progress of shards in permille. The hub ignores a report that follows another within a second.
     pub async fn report(&mut self, shards: &[(LeaseId, u16)]) {
         let message = AgentToHub::Report {

@@ -120,6 +120,14 @@ async fn second_agent_process_supersedes_the_first() {
 }
 
 #[tokio::test]
+async fn leaving_agent_is_not_told_to_reconnect() {
+    let mut cluster = LocalCluster::start().await;
+    let (dir, _) = enrolled(&mut cluster).await;
+    let closed = ManualAgent::connect(&dir, 1).await.leave().await;
+    assert!(closed.to_string().contains("done (code 0)"), "{closed}");
+}
+
+#[tokio::test]
 async fn draining_agent_finishes_its_leases_and_receives_no_more() {
     let mut cluster = LocalCluster::start().await;
     let draining = cluster.start_agents(1, 2).await.remove(0);

@@ -2,6 +2,8 @@
 //!
 //! Every chart comes with its data as a table, for screen readers and for copying.
 
+use crate::clock::Clock;
+use forge_api::readable::credits;
 use forge_charts::time_series::Lines;
 use forge_charts::{percent, plot};
 use forge_spec::results::report::{Chart, Table};
@@ -13,6 +15,9 @@ pub use forge_charts::Scale;
 const HEIGHT: f64 = 260.0;
 /// The least that the axis of a [`time_series`] spans, so that the first few bars do not fill it.
 const MINUTES_MIN: usize = 30;
+/// How many days [`daily_credits`] shows.
+pub const DAYS: usize = 30;
+const DAY_MS: u64 = 86_400_000;
 
 /// A titled chart, with its data in a disclosure below it.
 pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup {
@@ -51,6 +56,24 @@ pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> M
     }
     let x_label = "Minutes relative to now".into();
     chart(title, &Chart { x_label, bars, notes: vec![note], ..Chart::default() }, data, false)
+}
+
+/// A bar chart of credits on each of the last [`DAYS`] days. `amounts` pairs a date in UTC with its credits.
+pub fn daily_credits<'a>(title: &str, clock: &Clock, amounts: impl Iterator<Item = (&'a str, &'a str)>) -> Markup {
+    // A bar is `[from, to, height]`, and is centred on its day. Days without an amount keep an empty one.
+    let mut bars = Vec::from_iter((0..DAYS).map(|days_ago| [-0.5 - days_ago as f64, 0.5 - days_ago as f64, 0.0]));
+    let mut data = Table { columns: vec!["Day", "Credits"], ..Table::default() };
+    for (day, amount) in amounts {
+        let days_ago = clock.since(&format!("{day}T00:00:00Z")) / DAY_MS;
+        if let Some([_, _, height]) = bars.get_mut(days_ago as usize) {
+            // Refunds can exceed a day's charges. The table shows that, and the chart does not.
+            *height = amount.parse().unwrap_or(0.0_f64).max(0.0);
+            data.rows.push(vec![day.into(), credits(amount)]);
+        }
+    }
+    let x_label = "Days relative to today".into();
+    let notes = vec![format!("Credits per day, in the last {DAYS} days")];
+    chart(title, &Chart { x_label, bars, notes, ..Chart::default() }, &data, false)
 }
 
 /// Renders a chart's data. If the rows have bars, they are scaled to the longest.

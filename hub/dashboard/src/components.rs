@@ -25,7 +25,7 @@ pub fn status(name: &str) -> Markup {
         "wrong" | "task_failed" | "out_of_memory" | "crashed" | "disk_full" | "shortage" | "preempted_too_often" => {
             "error"
         }
-        "cancelled" | "closed" | "raced" | "revoked" | "offline" | "stopped" => "inactive",
+        "cancelled" | "closed" | "raced" | "revoked" | "offline" | "retired" | "stopped" => "inactive",
         _ => "",
     };
     html! { span class={ "status " (class) } { (label(name)) } }

@@ -241,6 +241,13 @@ pub struct AgentUndrained {
     pub agent: AgentId,
 }
 
+/// The agent is disconnected, and its key no longer works. Its trust level, its results and its earnings are not
+/// affected, so a verdict can still follow.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
+pub struct AgentRetired {
+    pub agent: AgentId,
+}
+
 /// An agent that has long been offline is removed from the replicated state. Its machine has to enrol again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentForgotten {

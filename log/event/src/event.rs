@@ -479,4 +479,6 @@ events! { |e, index|
     SchedulingChanged Fact(OperateCluster) "scheduling.changed" { json(fields) }
     /// Someone has waited below their fair share for longer than the cluster's `preempt_after`.
     PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
+    /// The agent's provider, or an operator, runs `forge agent retire`.
+    AgentRetired Fact(ManageAgents) "agent.retired" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
 }

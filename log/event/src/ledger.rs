@@ -144,9 +144,7 @@ pub struct CreditRefunded {
 named! {
     /// Why earnings were released from holdback.
     pub enum PostReason {
-        /// Two of the agent's later results were confirmed.
-        Verified = "verified",
-        /// The holdback period elapsed without a dispute.
+        /// The holding period has ended.
         Expired = "expired",
         /// The agent is being forgotten, so no verdict against it can follow.
         Forgotten = "forgotten",

@@ -73,7 +73,7 @@ permissions! {
     SetPolicy "set-policy" "set the project's retention or providers, or clear an outvoted agent": Admin(JobsWrite), Key(ClusterAdmin);
 
     InspectAgents "inspect-agents" "see providers, tokens and the details of agents": Key(AgentsAdmin), Key(ClusterAdmin), Key(AuditRead), Provider;
-    ManageAgents "manage-agents" "manage tokens, run pools, drain agents or request payouts": Key(AgentsAdmin), Provider;
+    ManageAgents "manage-agents" "manage tokens, run pools, drain or retire agents, or request payouts": Key(AgentsAdmin), Provider;
     ControlTrust "control-trust" "add providers or anchors, or change an agent's trust level": Key(AgentsAdmin);
     ReadVerification "read-verification" "see how results are verified": Key(AgentsAdmin), Key(ClusterAdmin), Key(AuditRead);
     ReadLog "read-log" "read the log of all projects": Key(AuditRead);

@@ -7,14 +7,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 named! {
-    /// A setting that controls how often results are spot-checked, or how quickly agents gain and lose trust.
+    /// A setting that controls how often results are spot-checked, how quickly agents gain and lose trust, or for how
+    /// long their earnings can be forfeited.
     pub enum VerificationSetting {
         StandardPercent = "standard_percent",
         AnchorPercent = "anchor_percent",
         TrustedAfter = "trusted_after",
         ReleasedAfter = "released_after",
         QuarantinedAfter = "quarantined_after",
-
+        HoldingDays = "holding_days",
     }
 }
 
@@ -28,6 +29,7 @@ impl VerificationSetting {
             Self::AnchorPercent => 15,
             Self::TrustedAfter => 4,
             Self::ReleasedAfter | Self::QuarantinedAfter => 10,
+            Self::HoldingDays => 3,
         }
     }
 
@@ -36,6 +38,7 @@ impl VerificationSetting {
         match self {
             Self::StandardPercent | Self::AnchorPercent => 1..=100,
             Self::TrustedAfter | Self::ReleasedAfter | Self::QuarantinedAfter => 1..=10_000,
+            Self::HoldingDays => 0..=365,
         }
     }
 
@@ -47,6 +50,7 @@ impl VerificationSetting {
             Self::TrustedAfter => "Consecutive confirmed results that end probation",
             Self::ReleasedAfter => "Consecutive confirmed results that end quarantine",
             Self::QuarantinedAfter => "Consecutive failures that quarantine an agent, if others can run the shard",
+            Self::HoldingDays => "Days after which a day's earnings become payable; applies to new earnings",
         }
     }
 }

@@ -49,6 +49,8 @@ named! {
         Offline = "offline",
         /// The agent cannot connect, because its release is too old or too new.
         Incompatible = "incompatible",
+        /// Its provider has given it up, and it cannot connect again.
+        Retired = "retired",
         ..
     }
 }

@@ -147,7 +147,7 @@ impl Explainer<'_> {
         if self.agents.iter().next().is_none() {
             return Why::new(Reason::NoAgents, None, "No agents are enrolled").suggesting([Remedy::InviteAgent]);
         }
-        let could_return = |id| fleet.meets(id, demand) && !self.verification.trust().is_removed(id);
+        let could_return = |id| fleet.meets(id, demand) && !self.is_shut_out(id);
         if self.agents.connected().next().is_none() || self.agents.iter().any(|(id, _)| could_return(id)) {
             return Why::new(Reason::AllAgentsLost, None, "No eligible agent is connected");
         }

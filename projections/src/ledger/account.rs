@@ -33,7 +33,7 @@ fn nonzero(amounts: impl IntoIterator<Item = (Account, i128)>) -> Vec<Entry> {
     amounts.into_iter().filter(|(_, amount)| *amount != 0).map(|(account, amount)| Entry { account, amount }).collect()
 }
 
-fn signed(amount: u128) -> i128 {
+pub(super) fn signed(amount: u128) -> i128 {
     i128::try_from(amount).expect("admission bounds all amounts")
 }
 

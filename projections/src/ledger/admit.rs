@@ -72,7 +72,7 @@ impl Ledger {
         ensure(e.amount.0 > 0 && e.amount <= payable, || {
             let mut detail = format!("provider {} can request up to {payable} credits", e.provider);
             if let held @ 1.. = self.balance(Account::ProviderHeld(e.provider)) {
-                detail += &format!("; another {} are held until its agents' results are confirmed", signed(held));
+                detail += &format!("; another {} are still held", signed(held));
             }
             Rejection::out_of_range("/amount", detail)
         })?;

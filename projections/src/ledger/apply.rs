@@ -13,8 +13,8 @@
 //! * A job's later stages are *discarded* if they were planned from results that have been taken back. What the job has
 //!   paid for them counts as *prepaid*, and its next stages cost that much less.
 
-use super::account::Split;
-use super::{Account, Accrual, CostSoFar, Entry, Ledger, Payout, Settlement};
+use super::account::{Split, signed};
+use super::{Account, Accrual, CostSoFar, EarningsSums, Entry, HoldingTerms, Ledger, Payout, Settlement, SpendingSums};
 use crate::adapter::ShardCosts;
 use crate::cluster::Now;
 use crate::jobs::{Job, Jobs};
@@ -58,7 +58,7 @@ impl Ledger {
                 self.accruals_by_job.insert((job, transfer));
             }
             // The entries of a void depend on the accrual as it is before this event, so `entries_of` has none.
-            Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job]),
+            Event::CreditVoided(e) => entries = self.void(e, &jobs[e.job], now.at),
             // The verification budget gives a job back some of what it paid for discarded stages.
             Event::CreditRefunded(e) => {
                 self.spend_budget(jobs[e.job].project(), e.amount.0);
@@ -95,7 +95,38 @@ impl Ledger {
             _ => {}
         }
         self.post(&entries, jobs);
+        self.add_to_books(event, now.at);
         entries
+    }
+
+    /// Adds an event that moves a provider's earnings to the daily totals. The earnings themselves are added when their
+    /// results are signed.
+    fn add_to_books(&mut self, event: &Event, at: Timestamp) {
+        let books = &mut self.books;
+        let nothing = EarningsSums::default();
+        match event {
+            Event::CreditShared(e) => {
+                let shared = signed(e.amount.0);
+                books.add_to_agent(e.provider, e.agent, at, EarningsSums { earned: -shared, shared, ..nothing });
+            }
+            Event::CreditForfeited(e) => {
+                let lost_by_verdict = signed(e.amount.0);
+                books.add_to_agent(e.provider, e.agent, at, EarningsSums { lost_by_verdict, ..nothing });
+            }
+            Event::CreditReturned(e) => {
+                books.add_to_agent(e.provider, e.agent, at, EarningsSums { refunded: signed(e.amount.0), ..nothing });
+                let refunded = signed(e.amount.0 + e.hub_share.0);
+                books.add_spending(e.project, None, at, SpendingSums { charged: 0, refunded });
+            }
+            Event::CreditPosted(e) => {
+                books.add_to_agent(e.provider, e.agent, at, EarningsSums { released: signed(e.amount.0), ..nothing });
+            }
+            Event::PayoutConfirmed(e) => {
+                books.add_to_provider(e.provider, at, EarningsSums { paid: signed(e.amount.0), ..nothing });
+            }
+            Event::ProjectDeleted(e) => books.remove_project(e.project),
+            _ => {}
+        }
     }
 
     fn settle(&mut self, id: TransferId, at: Timestamp, settlement: Settlement) {
@@ -138,7 +169,7 @@ impl Ledger {
         self.add_to_budget(project, amount.0);
     }
 
-    fn split(&self, accrual: &Accrual, count: u64) -> Split {
+    pub(super) fn split(&self, accrual: &Accrual, count: u64) -> Split {
         Split::new(self.table(accrual.prices), accrual.rate, count)
     }
 
@@ -160,7 +191,7 @@ impl Ledger {
     }
 
     /// Reverses the payment for results that were not signed in time, and returns the entries of the refund.
-    fn void(&mut self, e: &CreditVoided, job: &Job) -> Vec<Entry> {
+    fn void(&mut self, e: &CreditVoided, job: &Job, at: Timestamp) -> Vec<Entry> {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
         // `e.of` is the accrual that paid for the results. `resolve` returns it as it was before this void.
         let accrual = self.resolve(e.of, count, Resolution::Voided);
@@ -169,6 +200,7 @@ impl Ledger {
         let before = self.split(&accrual, accrual.count);
         let after = self.split(&accrual, accrual.count - count);
         self.earnings.get_or_default(accrual.provider).earned -= before.payout - after.payout;
+        self.add_missed_pay_to_books(e, &accrual, at);
         // The budget was spent when the results were accepted, so it gets that amount back. A job's own payment has
         // added nothing to the budget yet, because that happens only on signing.
         if accrual.paid_by_hub {
@@ -183,21 +215,23 @@ impl Ledger {
         before.entries_to(after, payer, accrual.provider)
     }
 
+    /// Records what each agent misses through a void. `accrual` is the payment as it was before.
+    fn add_missed_pay_to_books(&mut self, e: &CreditVoided, accrual: &Accrual, at: Timestamp) {
+        let mut count = accrual.count;
+        for results in &e.results {
+            let before = self.split(accrual, count).payout;
+            count -= results.shards.count();
+            let not_signed = signed(before - self.split(accrual, count).payout);
+            let sums = EarningsSums { not_signed, ..EarningsSums::default() };
+            self.books.add_to_agent(accrual.provider, results.agent, at, sums);
+        }
+    }
+
     /// Moves the pay for `count` newly signed results of an accrual into the agent's holdback, and the hub's share into
     /// the verification budget. The hub must not spend it earlier, because voiding a result refunds the whole charge.
     ///
-    /// `id` is the accrual. The pay is released once the agent's count of independently confirmed results is two more
-    /// than `confirmations`, or else after one to two days. `is_frozen` says that the agent's holdback must not expire
-    /// for now, because the agent is quarantined.
-    pub(crate) fn hold_back(
-        &mut self,
-        agent: AgentId,
-        id: TransferId,
-        count: u64,
-        confirmations: u64,
-        is_frozen: bool,
-        now: Now,
-    ) {
+    /// `id` is the accrual.
+    pub(crate) fn hold_back(&mut self, agent: AgentId, id: TransferId, count: u64, terms: HoldingTerms, now: Now) {
         // `resolve` returns the accrual as it was before these results were signed.
         let accrual = self.resolve(id, count, Resolution::Signed);
         // Use the difference of two cumulative payouts, so that the rounded parts add up to the total.
@@ -208,12 +242,15 @@ impl Ledger {
         if !accrual.paid_by_hub {
             self.add_to_budget(accrual.project, after.hub_share() - before.hub_share());
         }
-        self.holdback.add(agent, accrual.project, Credits(after.payout - before.payout), confirmations, is_frozen, now);
+        let pay = after.payout - before.payout;
+        self.holdback.add(agent, accrual.project, Credits(pay), terms, now);
+        let sums = EarningsSums { result_count: count, earned: signed(pay), ..EarningsSums::default() };
+        self.books.add_to_agent(accrual.provider, agent, now.at, sums);
     }
 
     /// Removes releasable earnings from an agent's holdback, and returns the last event that added to them.
-    pub(crate) fn release_holdback(&mut self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<EventIndex> {
-        self.holdback.release(agent, confirmations, at)
+    pub(crate) fn release_holdback(&mut self, agent: AgentId, at: Elapsed) -> Option<EventIndex> {
+        self.holdback.release(agent, at)
     }
 
     /// Stops or resumes the release of an agent's holdback by expiry.

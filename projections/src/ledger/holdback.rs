@@ -2,47 +2,41 @@
 //!
 //! A result is paid for when it is accepted, but spot checks come later and cover only a sample. If earnings were
 //! payable at once, a dishonest agent could cash out before it was caught. Waiting until each result has been checked
-//! does not work either, because most results never are. Earnings are therefore *held* until two further spot checks
-//! have confirmed the agent's work, or until they have gone unchallenged for one to two days.
+//! does not work either, because most results never are. So what an agent earns on one day is *held* for a number of
+//! days that the operator sets, and becomes payable at midnight UTC.
 //!
-//! Only *independent* confirmations count: those by an anchor or, in a cluster without anchors, by an agent of another
-//! provider. Otherwise two agents of one provider could release each other's earnings.
-//!
-//! When an agent signs results, their pay is added to a [`Tranche`], a group of earnings that are released together. A
-//! tranche has a *baseline*: the agent's number of independent confirmations, plus its results that were already being
-//! checked, when the tranche opened. Checks that were under way concern earlier work, and must not release this pay.
-//! New pay joins the newest tranche, unless that tranche is 24 hours old or has a lower baseline than a new one would.
-//! A tranche is released when the confirmations reach its baseline plus 2, or 48 hours after it opened. Tranches are
-//! released oldest first, so a tranche also waits for those before it.
+//! When an agent signs results, their pay is added to a [`Tranche`], which has the earnings that are due on one date.
+//! That date is turned into elapsed time at once, so that a jump of the wall clock releases nothing early, and a later
+//! change of the setting does not move a date that the provider has already seen.
 //!
 //! # Example
 //!
-//! Agent A has 5 independent confirmations, and one of its results is being checked.
+//! The holding period is three days.
 //!
-//! 1. At hour 0, A signs results that earn 3 credits. They open the first tranche, with a baseline of 5 + 1 = 6.
-//! 2. The check confirms A's result. At hour 1, A earns 2 credits, which join the first tranche, because 6 + 0 = 6.
-//! 3. Another check starts. At hour 2, A earns 4 credits, which open a second tranche with a baseline of 6 + 1 = 7.
-//! 4. A's eighth confirmation releases the first tranche, so 5 credits become payable to A's provider.
-//! 5. The second tranche is released by A's ninth confirmation, or at hour 50. If A is proven wrong before then, A
-//!    forfeits these 4 credits, and its provider keeps the 5.
+//! 1. On Monday, agent A earns 3 credits in the morning and 2 in the evening. All 5 are due when Thursday begins.
+//! 2. On Tuesday, A earns 4 credits, which are due when Friday begins.
+//! 3. On Thursday, the first 5 credits become payable to A's provider. If A is proven wrong later that day, it forfeits
+//!    the other 4, and its provider keeps the 5.
 //!
 //! # Exceptions
 //!
-//! * While an agent is quarantined, its holdback is *frozen*: neither confirmations nor time release anything. The
-//!   tranches keep ageing, so overdue ones are released as soon as the quarantine ends.
+//! * While an agent is quarantined, its holdback is *frozen*, and nothing is released. Overdue tranches are released as
+//!   soon as the quarantine ends.
 //! * If an agent reports far more time for a task than other agents needed, all of its held earnings from that project
 //!   move into a [`Review`], and so does whatever it earns there later. An operator decides how much to refund. The
 //!   rest is held again as if it had just been earned. Earnings under review can still be forfeited.
 //! * When only part of an agent's earnings from a project is taken away, the newest tranches lose theirs first.
-//! * When the hub forgets an agent that has long been offline, all of the agent's tranches are released.
+//! * When the hub forgets an agent that has long been offline, all of the agent's tranches are released. It waits
+//!   until they are due, except for earnings from unlimited projects.
 //!
 //! # Invariants
 //!
 //! * Every held amount is recorded with the project that paid it, so that a forfeit or a refund goes to that project's
 //!   verification budget or balance.
 //! * While a review is open, the agent's tranches contain no earnings from that project.
-//! * The expiry index lists exactly the agents that have tranches and are not frozen, each by its oldest tranche.
+//! * The expiry index lists exactly the agents that have tranches and are not frozen, each by its first tranche.
 
+use super::Day;
 use crate::cluster::Now;
 use crate::collections::{CowMap, CowSet};
 use crate::digest::impl_root;
@@ -51,32 +45,42 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Credits, DurationMs, Elapsed, EventIndex, ProjectId, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// Independent confirmations of later results that release a tranche.
-const CONFIRMATIONS_MIN: u64 = 2;
-/// A tranche collects earnings for at most this long, and is released at the latest this long after it closes.
-const TRANCHE_TIME: DurationMs = DurationMs(86_400_000);
+/// Earnings join a tranche that is due within this time of their own date, so that small corrections of the wall clock
+/// do not split a day's earnings.
+const TOLERANCE: DurationMs = DurationMs(3_600_000);
 
-/// What an agent earned between two independent confirmations, within one day.
+/// How the earnings that an agent makes now are held.
+#[derive(Clone, Copy)]
+pub(crate) struct HoldingTerms {
+    pub days: u32,
+    /// Whether the agent is quarantined, so that nothing is released.
+    pub is_frozen: bool,
+}
+
+/// The earnings of one agent that are due at the same time.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Tranche {
-    /// The baseline for releasing these earnings: how many of the agent's results had been independently confirmed, or
-    /// were being checked, when the tranche opened. Only confirmations beyond this number count.
-    confirmations: u64,
     opened: Elapsed,
+    /// How long after `opened` the earnings are due.
+    #[serde(default = "longest_period_of_format_3")]
+    held_for: DurationMs,
     /// The event that signed the tranche's last result.
     last: EventIndex,
     /// The held earnings, by the project that paid them.
     amounts: BTreeMap<ProjectId, Credits>,
 }
 
+fn longest_period_of_format_3() -> DurationMs {
+    DurationMs(2 * 86_400_000)
+}
+
 impl Tranche {
-    /// Returns when the tranche is released at the latest: it is open for one period, and held for another.
     fn expiry(&self) -> Elapsed {
-        self.opened.after(TRANCHE_TIME).after(TRANCHE_TIME)
+        self.opened.after(self.held_for)
     }
 
-    fn is_releasable(&self, confirmations: u64, at: Elapsed) -> bool {
-        confirmations >= self.confirmations + CONFIRMATIONS_MIN || at >= self.expiry()
+    fn total(&self) -> Credits {
+        Credits(self.amounts.values().map(|amount| amount.0).sum())
     }
 }
 
@@ -93,9 +97,9 @@ pub struct Review {
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Holdback {
-    /// Each agent's tranches of held earnings, oldest first. No list is empty.
+    /// Each agent's tranches of held earnings, in the order in which they are due. No list is empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
-    /// Agents by the expiry of their oldest tranche, except frozen ones.
+    /// Agents by the expiry of their first tranche, except frozen ones.
     expiries: CowSet<(Elapsed, AgentId)>,
     /// While a review is open, the agent's tranches have nothing from that project.
     reviews: CowMap<(AgentId, ProjectId), Review>,
@@ -134,18 +138,30 @@ impl Holdback {
     }
 
     /// Holds the earnings of a review as if they had just been made.
-    pub fn close_review(&mut self, agent: AgentId, project: ProjectId, confirmations: u64, is_frozen: bool, now: Now) {
+    pub fn close_review(&mut self, agent: AgentId, project: ProjectId, terms: HoldingTerms, now: Now) {
         let review = self.reviews.remove(&(agent, project)).expect("admitted with this review");
-        self.add(agent, project, review.amount, confirmations, is_frozen, now);
+        self.add(agent, project, review.amount, terms, now);
     }
 
-    /// Returns the amount that can be released now, or `None` if no tranche can.
-    pub fn releasable(&self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<Credits> {
-        let releasable = self.of(agent).iter().take_while(|tranche| tranche.is_releasable(confirmations, at));
-        releasable.flat_map(|tranche| tranche.amounts.values().copied()).reduce(|sum, amount| Credits(sum.0 + amount.0))
+    /// Returns the amounts in an agent's tranches, each with the time at which it is due, from the earliest on.
+    pub(super) fn schedule(&self, agent: AgentId) -> impl Iterator<Item = (Elapsed, Credits)> {
+        self.of(agent).iter().map(|tranche| (tranche.expiry(), tranche.total()))
     }
 
-    /// Returns the agents whose oldest tranche has expired.
+    /// Returns when the last of an agent's earnings from the projects that `is_included` selects are due.
+    pub fn last_expiry(&self, agent: AgentId, is_included: impl Fn(ProjectId) -> bool) -> Option<Elapsed> {
+        let has_earnings =
+            |tranche: &&Tranche| tranche.amounts.iter().any(|(project, amount)| amount.0 > 0 && is_included(*project));
+        self.of(agent).iter().rfind(has_earnings).map(Tranche::expiry)
+    }
+
+    /// Returns the amount that is due at a time, or `None` if no tranche is.
+    pub fn releasable(&self, agent: AgentId, at: Elapsed) -> Option<Credits> {
+        let due = self.schedule(agent).take_while(|(expiry, _)| *expiry <= at);
+        due.map(|(_, amount)| amount).reduce(|sum, amount| Credits(sum.0 + amount.0))
+    }
+
+    /// Returns the agents whose first tranche has expired.
     pub fn expired(&self, at: Elapsed) -> impl Iterator<Item = AgentId> {
         self.expiries.iter().take_while(move |(expiry, _)| *expiry <= at).map(|(_, agent)| *agent)
     }
@@ -155,41 +171,35 @@ impl Holdback {
         self.expiries.first().map(|(expiry, _)| *expiry)
     }
 
-    /// Holds back an amount that an agent has earned from a project. Amounts that are released together form a tranche.
-    ///
-    /// `confirmations` is the baseline that a new tranche would get; see [`Tranche::confirmations`]. `is_frozen` says
-    /// whether the agent's holdback is frozen.
-    pub(super) fn add(
-        &mut self,
-        agent: AgentId,
-        project: ProjectId,
-        amount: Credits,
-        confirmations: u64,
-        is_frozen: bool,
-        now: Now,
-    ) {
+    /// Holds back an amount that an agent has earned from a project.
+    pub(super) fn add(&mut self, agent: AgentId, project: ProjectId, amount: Credits, terms: HoldingTerms, now: Now) {
         // While a review is open, new earnings from the project join it instead of a tranche.
         if let Some(review) = self.reviews.get_mut(&(agent, project)) {
             review.amount.0 += amount.0;
             return;
         }
-        let tranches = self.tranches.get_or_default(agent);
-        let is_first_tranche = tranches.is_empty();
-        // Add to the newest tranche unless it is too old or `confirmations` has risen since it opened. That number can
-        // also fall, when a spot check ends unconfirmed. A fall opens no tranche, which keeps the list short.
-        let is_open =
-            |last: &Tranche| last.confirmations >= confirmations && now.elapsed < last.opened.after(TRANCHE_TIME);
-        if !tranches.last().is_some_and(is_open) {
-            tranches.push(Tranche { confirmations, opened: now.elapsed, last: now.index, amounts: BTreeMap::new() });
-        }
-        let tranche = tranches.last_mut().expect("a tranche is open");
+        let due_date = Day(Day::of(now.at).0 + u64::from(terms.days)).start();
+        let held_for = DurationMs(due_date.0.saturating_sub(now.at.0));
+        let expiry = now.elapsed.after(held_for);
+
+        let is_due_then = |tranche: &Tranche| tranche.expiry().0.abs_diff(expiry.0) <= TOLERANCE.0;
+        let position = self.of(agent).iter().rposition(is_due_then).unwrap_or_else(|| {
+            let empty = Tranche { opened: now.elapsed, held_for, last: now.index, amounts: BTreeMap::new() };
+            self.open(agent, empty, terms.is_frozen)
+        });
+        let tranche = &mut self.tranches.get_mut(&agent).expect("the agent has a tranche")[position];
         tranche.amounts.entry(project).or_default().0 += amount.0;
         tranche.last = now.index;
-        // The expiry index lists an agent by its oldest tranche, so only a first tranche needs an entry. `set_frozen`
-        // adds that entry unless the holdback is frozen.
-        if is_first_tranche {
-            self.set_frozen(agent, is_frozen);
-        }
+    }
+
+    /// Adds a tranche, and returns its position. That is not the last if the holding period has been shortened.
+    fn open(&mut self, agent: AgentId, tranche: Tranche, is_frozen: bool) -> usize {
+        let mut tranches = self.remove(agent);
+        let position = tranches.partition_point(|other| other.expiry() < tranche.expiry());
+        tranches.insert(position, tranche);
+        self.insert(agent, tranches);
+        self.set_frozen(agent, is_frozen);
+        position
     }
 
     /// Stops or resumes the release of an agent's held earnings when their holding period expires.
@@ -200,9 +210,9 @@ impl Holdback {
     }
 
     /// Removes the releasable tranches, and returns the last event that added to them.
-    pub(super) fn release(&mut self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<EventIndex> {
+    pub(super) fn release(&mut self, agent: AgentId, at: Elapsed) -> Option<EventIndex> {
         let mut tranches = self.remove(agent);
-        let releasable_count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
+        let releasable_count = tranches.iter().take_while(|tranche| tranche.expiry() <= at).count();
         let last_event = tranches.drain(..releasable_count).map(|tranche| tranche.last).max();
         self.insert(agent, tranches);
         last_event

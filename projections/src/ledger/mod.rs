@@ -50,13 +50,16 @@
 mod account;
 mod admit;
 mod apply;
+mod books;
 mod cpu_usage;
 mod holdback;
 mod unpaid;
 
 pub use account::{Account, Entry};
+pub use books::{Books, Day, EarningsSums, SpendingSums};
 pub use cpu_usage::CpuUsage;
 pub use forge_contract::ledger::Price;
+pub(crate) use holdback::HoldingTerms;
 pub use holdback::Review;
 pub(crate) use unpaid::{Refund, UnpaidResults};
 
@@ -69,8 +72,8 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, CreditAccrued, CreditForfeited, CreditShared, Credits, Event, JobId, PricesChanged, ProjectId, ProviderId,
-    Rate, Runs, ShardIndex, Timestamp, TransferId, UserId,
+    AgentId, CreditAccrued, CreditForfeited, CreditShared, Credits, Elapsed, Event, JobId, PricesChanged, ProjectId,
+    ProviderId, Rate, Runs, ShardIndex, Timestamp, TransferId, UserId,
 };
 use holdback::Holdback;
 use serde::{Deserialize, Serialize};
@@ -149,6 +152,8 @@ pub struct Ledger {
     /// Each user's CPU time. `None` stands for the keys that belong to no user.
     cpu_usage: CowMap<(ProjectId, Option<UserId>), CpuUsage>,
     holdback: Holdback,
+    #[serde(default)]
+    books: Books,
     /// All payout requests. Settled ones are kept: each takes an operator's action, so there are few.
     payouts: CowMap<TransferId, Payout>,
     /// A provider has at most one pending payout.
@@ -174,6 +179,7 @@ impl_root!(Ledger {
     earnings,
     cpu_usage,
     holdback,
+    books,
     payouts,
     pending_payouts
 } except unpaid, refunds);
@@ -287,6 +293,30 @@ impl Ledger {
     /// Returns what a provider has earned so far.
     pub fn earnings(&self, provider: ProviderId) -> Earnings {
         self.earnings.get(&provider).copied().unwrap_or_default()
+    }
+
+    /// Returns the daily totals of earnings and spending.
+    pub fn books(&self) -> &Books {
+        &self.books
+    }
+
+    pub(crate) fn books_mut(&mut self) -> &mut Books {
+        &mut self.books
+    }
+
+    /// Returns the part of a provider's held balance that is for results which have yet to be signed.
+    pub fn unsigned_pay(&self, provider: ProviderId) -> Credits {
+        let unsigned = |accrual: &Accrual| {
+            let signed_count = accrual.count - accrual.unsigned_count;
+            self.split(accrual, accrual.count).payout - self.split(accrual, signed_count).payout
+        };
+        let accruals = self.accruals.iter().map(|(_, accrual)| accrual);
+        Credits(accruals.filter(|accrual| accrual.provider == provider).map(unsigned).sum())
+    }
+
+    /// Returns an agent's held earnings that are not under review, each with the time at which it is due.
+    pub fn release_schedule(&self, agent: AgentId) -> impl Iterator<Item = (Elapsed, Credits)> {
+        self.holdback.schedule(agent).filter(|(_, amount)| amount.0 > 0)
     }
 
     /// Returns the payout that was requested under this ID.

@@ -20,7 +20,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
     world.tenants.admit_request(&fact.origin.unwrap_or_default(), world.clocks().elapsed_at(at))?;
     let event = &fact.event;
     let by = fact.origin.as_ref();
-    let not_removed = |agent| ensure(!world.verification.trust().is_removed(agent), || Rejection::AgentUnknown);
+    let not_removed = |agent| ensure(!world.is_shut_out(agent), || Rejection::AgentUnknown);
     match event {
         // A *barrier* is the last batch of the old format in an upgrade. Only a recovery may follow it, so this arm
         // comes before the one that rejects every other fact.
@@ -89,6 +89,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
             require_self(world, by, e.spec.commands.named_owner())?;
             world.agents.admit(event, at)
         }
+        Event::AgentRetired(e) => super::base::agents::admit_retirement(world, e.agent),
         Event::AgentKeyReplaced(e) => {
             not_removed(e.agent)?;
             // The agent must be offline with no unsigned results, or a signature by the old key could still be in

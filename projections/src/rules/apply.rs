@@ -136,6 +136,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.agents.apply(event, now);
             agents::availability_changed(world, *agent);
         }
+        Event::AgentRetired(e) => {
+            world.agents.apply(event, now);
+            agents::retired(world, e.agent);
+        }
         Event::AgentRejected(_) => world.agents.apply(event, now),
         Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
         Event::AgentLost(e) => agents::lost(world, e),

@@ -41,6 +41,10 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
                 Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")
             })
         }
+        Event::AgentRetired(e) => {
+            let is_own = agents.get(e.agent).is_some_and(|agent| agent.provider == provider);
+            ensure(is_own, || Rejection::not_found(e.agent))
+        }
         Event::PoolPolled(e) => require_own_provider(e.provider),
         Event::PayoutRequested(e) => require_own_provider(e.provider),
         _ => Err(for_operators()),

@@ -29,9 +29,6 @@ pub struct Reputation {
     pub confirmed_in_row: u32,
     /// All results that were confirmed.
     pub confirmed_count: u64,
-    /// The number of results confirmed by an anchor or, if there are no anchors, by another provider. They release the
-    /// agent's holdback.
-    pub independent_count: u64,
     /// On probation, the agent may hold 2 to this power leases.
     doublings: u8,
     /// Failures since the agent's last accepted result. Shards that fail together count once.
@@ -234,18 +231,13 @@ impl Trust {
         self.reputations.remove(&id);
     }
 
-    /// Counts a confirmed result of an agent. `is_independent` says that an anchor or, in a cluster without anchors,
-    /// another provider has confirmed it. Only such a confirmation helps to release the agent's holdback.
-    pub(crate) fn record_confirmation(&mut self, id: AgentId, is_independent: bool) {
+    /// Counts a confirmed result of an agent.
+    pub(crate) fn record_confirmation(&mut self, id: AgentId) {
         // Each confirmation lets an agent on probation hold twice as many leases.
         self.double_lease_limit(id);
         let reputation = self.reputation_mut(id);
         reputation.confirmed_in_row += 1;
         reputation.confirmed_count += 1;
-        if is_independent {
-            reputation.independent_count += 1;
-            self.pending_work.confirmed.insert(id);
-        }
     }
 
     pub(crate) fn double_lease_limit(&mut self, id: AgentId) {

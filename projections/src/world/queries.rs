@@ -118,6 +118,11 @@ impl World {
         if is_unlimited { forge_event::unit::CREDITS_MAX } else { self.ledger.available(project) }
     }
 
+    /// Returns whether an agent can never connect again, because it has been removed or has retired.
+    pub fn is_shut_out(&self, id: AgentId) -> bool {
+        self.verification.trust().is_removed(id) || self.agents.get(id).is_some_and(|agent| agent.is_retired)
+    }
+
     /// Returns whether a project exists and may overdraw its balance.
     pub fn is_unlimited(&self, project: ProjectId) -> bool {
         self.tenants.project(project).is_some_and(|project| project.is_unlimited)
@@ -171,6 +176,7 @@ impl World {
     /// Returns the state of an enrolled agent.
     pub fn agent_state(&self, id: AgentId) -> AgentState {
         match self.agents[id].session {
+            None if self.agents[id].is_retired => AgentState::Retired,
             None if self.agents[id].incompatibility.is_some() => AgentState::Incompatible,
             None => AgentState::Offline,
             Some(session) if session.draining => AgentState::Draining,

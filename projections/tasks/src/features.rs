@@ -17,12 +17,13 @@ use forge_spec::fields::{Field, Kind, Presence, Type};
 use serde_json::Value;
 
 /// The options that the agent protocol requires of every agent. Leaving them out keeps agents' offers small, and lets
-/// jobs that differ only in them share a queue. Never add to this list.
+/// jobs that differ only in them share a queue. Never add to this list: the manual's `agent-protocol.md` specifies a
+/// command with only these options, and others have written agents from that.
 const CORE_OPTIONS: [(&str, &str); 2] = [
     (
         command::KIND,
-        "each each.name each.values each.from each.to each.step each.table inputs task_inputs outputs \
-         optional_outputs stdout checkpoint cpus_from memory_from time_limit_from env env_values speculate unnumbered \
+        "each each.name each.values each.from each.to each.step inputs task_inputs outputs \
+         optional_outputs stdout cpus_from memory_from time_limit_from env env_values speculate unnumbered \
          seed time_limit grace_period retries max_failures max_memory_bytes log_limit_bytes",
     ),
     (

@@ -161,6 +161,7 @@ fn print_attacks(
         "Reported bound",
         "10% duplication",
         "Overhead",
+        "Credits kept",
     ]);
     let mut rows = Vec::new();
     let all = ATTACKS.map(|attack| (true, attack)).into_iter().chain(BLIND.map(|attack| (false, attack)));
@@ -173,13 +174,14 @@ fn print_attacks(
                 threads,
             );
             println!(
-                "| {what} | {bad_percent}% | {}% | {:.0} | {:.0} | {:.0} | {:.0} | {:.1}% |",
+                "| {what} | {bad_percent}% | {}% | {:.0} | {:.0} | {:.0} | {:.0} | {:.1}% | {:.0} |",
                 f64::from(row.hub.attack_permille) / 10.0,
                 1e6 * row.hub.mean(Outcome::wrong_share),
                 1e6 * row.hub.wrong_share_max(),
                 1e6 * row.hub.mean(Outcome::reported_bound),
                 1e6 * row.duplication.mean(Outcome::wrong_share),
                 100.0 * row.hub.mean(Outcome::extra_share),
+                row.hub.mean(|run| run.bad_earnings as f64) / 1e6,
             );
             rows.push((what, row));
         }
@@ -188,19 +190,27 @@ fn print_attacks(
 }
 
 fn print_returning(&Arguments { scenario, threads, ref only, ref rates, .. }: &Arguments) -> Vec<Outcome> {
-    print_headings(&["Worst attack rate", "Wrong (ppm)", "Reported bound", "Overhead", "Identities removed"]);
+    print_headings(&[
+        "Worst attack rate",
+        "Wrong (ppm)",
+        "Reported bound",
+        "Overhead",
+        "Identities removed",
+        "Credits kept",
+    ]);
     let mut runs = Vec::new();
     for (bad, bad_per_provider, what) in RETURNING.into_iter().filter(|(.., what)| what.starts_with(only)) {
         let returning = Scenario { bad, bad_percent: 20, bad_per_provider, returning: true, ..scenario };
         let cell = worst_cell(returning, rates, 1, threads, run);
         let outcome = cell.runs[0];
         println!(
-            "| {what} | 20% | {}% | {:.0} | {:.0} | {:.1}% | {} |",
+            "| {what} | 20% | {}% | {:.0} | {:.0} | {:.1}% | {} | {:.0} |",
             f64::from(cell.attack_permille) / 10.0,
             1e6 * outcome.wrong_share(),
             1e6 * outcome.reported_bound(),
             100.0 * outcome.extra_share(),
             outcome.bad_removed,
+            outcome.bad_earnings as f64 / 1e6,
         );
         runs.push(outcome);
     }

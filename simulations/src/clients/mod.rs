@@ -28,7 +28,8 @@ use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
     CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup, JobId,
-    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, Requirements, ReviewSettled, UserId, Verify,
+    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, Requirements, ReviewSettled, UserId,
+    VerificationChanged, VerificationSetting, Verify,
 };
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
@@ -320,6 +321,14 @@ impl Client {
         let issued = CreditIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
         self.send(&name, &issued.into()).await;
         self.change_prices(&name).await;
+        self.change_holding_period(&name).await;
+    }
+
+    /// Switches between holding new earnings for days, and releasing them at once.
+    async fn change_holding_period(&mut self, name: &str) {
+        let setting = VerificationSetting::HoldingDays;
+        let days = if self.oracle.read(|world| world.verification.setting(setting)) == 0 { 3 } else { 0 };
+        self.send(&format!("{name} holding"), &VerificationChanged { settings: vec![(setting, days)] }.into()).await;
     }
 
     /// Refunds half of some earnings that are under review, if there are any.

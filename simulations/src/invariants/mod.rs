@@ -69,6 +69,7 @@ pub mod salvages_are_kept;
 pub mod secrets_are_provided;
 mod shortages_hold_work_back;
 mod starts_are_paced;
+mod statements_add_up;
 mod status_is_true;
 mod stopped_tasks_are_charged;
 mod summaries_count_each_row;
@@ -210,6 +211,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),
         Box::new(dependencies_are_met::DependenciesAreMet::default()),
         Box::new(ledger_zero::LedgerZero),
+        Box::<statements_add_up::StatementsAddUp>::default(),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),
         Box::new(charges_within_quote::ChargesWithinQuote::default()),

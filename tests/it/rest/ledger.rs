@@ -1,11 +1,16 @@
 //! Ledger accounts, statements and payouts.
 
-use forge_tests::{Job, LocalCluster, PROJECT, call_option_job};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job};
 use serde_json::{Value, json};
 
 /// Parses an amount as microcredits.
-fn micro(amount: &Value) -> i64 {
+pub fn micro(amount: &Value) -> i64 {
     amount.as_str().expect("an amount is a string").replace('.', "").parse().expect("an amount is a number")
+}
+
+/// Sets the holding period of later earnings.
+pub async fn hold_earnings_for(operator: &Client, days: u32) {
+    operator.patch("/v1/verification", json!({"holding_days": days})).await.is(200);
 }
 
 /// Asserts that the balances of all accounts sum to zero.
@@ -103,21 +108,12 @@ async fn payout_is_requested_then_confirmed() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(2, 2).await;
     let client = cluster.client();
-    let mut body = call_option_job(4_000, json!(200));
-    body["verify"] = json!({"mode": "critical"});
-    // Earnings become payable only once spot checks have confirmed two later results. Those checks are random, so run
-    // jobs until some provider has payable earnings.
-    let mut seeds = 1..=20;
-    let provider = loop {
-        body["spec"]["seed"] = json!(seeds.next().expect("twenty jobs release some earnings"));
-        Job::submit(&client, body.clone()).await.result(&client).await;
-        let providers = client.get("/v1/providers").await.is(200).json();
-        // The test requests two payouts of a micro-credit each.
-        let has_payable = |provider: &&Value| micro(&provider["payable"]) >= 2;
-        if let Some(provider) = providers["data"].as_array().expect("a list").iter().find(has_payable) {
-            break provider.clone();
-        }
-    };
+    hold_earnings_for(&client, 0).await;
+    Job::submit(&client, null_job(10, 2_000)).await.result(&client).await;
+    let providers = client.get("/v1/providers").await.is(200).json();
+    // The test requests two payouts of a micro-credit each.
+    let has_payable = |provider: &&Value| micro(&provider["payable"]) >= 2;
+    let provider = providers["data"].as_array().expect("a list").iter().find(has_payable).expect("someone has earned");
 
     let id = provider["id"].as_str().expect("an ID");
     let payable = provider["payable"].clone();

@@ -7,6 +7,7 @@ mod bad_inputs;
 mod blob_quota;
 mod blobs;
 mod bodies;
+mod books;
 mod bucket;
 mod consent;
 mod consistency;

@@ -63,7 +63,7 @@ async fn routes(client: &Client) -> BTreeSet<(String, String)> {
 /// Gives a provider earnings that can be paid out.
 async fn earn(cluster: &LocalCluster, provider: &str) {
     let operator = cluster.client();
-    // Earnings are held until the anchor has confirmed later results.
+    super::ledger::hold_earnings_for(&operator, 0).await;
     let mut job = call_option_job(40_000, json!(2_000));
     job["verify"] = json!({"mode": "critical"});
     let has_earned = async || {

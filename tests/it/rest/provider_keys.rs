@@ -45,9 +45,14 @@ async fn provider_key_manages_only_its_own_agents_and_tokens() {
 
     for (target, status) in [(&other, 404), (&own, 200)] {
         let Owner { id, agent, token, .. } = target;
-        for path in
-            ["agents/AGENT", "agents/AGENT/explain", "providers/ID", "ledger/statements?account=provider:ID:payable"]
-        {
+        for path in [
+            "agents/AGENT",
+            "agents/AGENT/explain",
+            "providers/ID",
+            "providers/ID/earnings",
+            "providers/ID/held",
+            "ledger/statements?account=provider:ID:payable",
+        ] {
             client.get(&format!("/v1/{}", path.replace("AGENT", agent).replace("ID", id))).await.is(status);
         }
         for verb in ["drain", "undrain"] {
@@ -55,12 +60,13 @@ async fn provider_key_manages_only_its_own_agents_and_tokens() {
         }
         client.delete(&format!("/v1/agents/enrolments/{token}")).await.is(status);
     }
+    client.post(&format!("/v1/agents/{}/retire", other.agent), json!({})).await.is(404);
     client.post("/v1/agents/enrolments", json!({"provider": own.id, "anchor": true})).await.is(403);
     client.post("/v1/agents/enrolments", json!({"provider": other.id})).await.is(422);
     client.post(&format!("/v1/providers/{}/payouts", other.id), json!({"amount": "1"})).await.is(404);
     let too_much = client.post(&format!("/v1/providers/{}/payouts", own.id), json!({"amount": "1"})).await.is(422);
     assert!(too_much.text("detail").contains("can request up to 0"), "{}", too_much.json());
-    client.get(&format!("/v1/ledger/statements?account=provider:{}:held", own.id)).await.is(404);
+    client.get(&format!("/v1/ledger/statements?account=provider:{}:held", own.id)).await.is(403);
 
     let events: Vec<String> = stream.until("enrolment.revoked").await.into_iter().map(|frame| frame.event).collect();
     let expected =

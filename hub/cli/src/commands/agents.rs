@@ -74,6 +74,11 @@ pub enum Verb {
         #[arg(value_name = "PROJECT")]
         outvoted_in: String,
     },
+    /// Give up an agent for good, so that its key stops working; its provider keeps what it has earned
+    Retire {
+        /// Agent ID, host name, or `last`
+        id: String,
+    },
     /// Permanently remove an agent and disconnect it
     Remove {
         #[command(flatten)]
@@ -198,7 +203,9 @@ const STATUS: &[Column<AgentStatus>] = &[
             format!("{} credits (all agents of {})", credits(&provider.earned), provider.name)
         })
     }),
-    column("held", |status| amount(status, |provider| &provider.held, " (released once later results are confirmed)")),
+    column("held", |status| {
+        amount(status, |provider| &provider.held, " (with a provider key, `forge ledger earnings` says until when)")
+    }),
     column("payable", |status| {
         amount(status, |provider| &provider.payable, " (request a payout with a provider key, or ask the operator)")
     }),
@@ -327,6 +334,18 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let id = ids::AGENT.find(client, &id).await?;
             let request = ClearanceRequest { project: ids::PROJECT.find(client, &outvoted_in).await? };
             session.print(Request::post(format!("/v1/agents/{id}/clear"), &request), DETAILS).await
+        }
+        Verb::Retire { id } => {
+            confirm(session.global.yes, &format!("Retire {id}, so that it can never connect again"))?;
+            let id = ids::AGENT.find(client, &id).await?;
+            let code = session
+                .print(Request::post(format!("/v1/agents/{id}/retire"), &serde_json::json!({})), DETAILS)
+                .await?;
+            output::hint(
+                session.global.format,
+                "its earnings are kept; `forge ledger earnings` says when they become payable",
+            );
+            Ok(code)
         }
         Verb::Remove { arguments, dishonest, refund } => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;

@@ -1,5 +1,6 @@
 //! `forge ledger …`
 
+use super::books;
 use super::export::export;
 use super::journal::Journal;
 use crate::arguments::time::time;
@@ -11,6 +12,7 @@ use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement};
 use forge_api::page::LIMIT_MAX;
 use forge_api::prices::{KindPrice, Prices, PricesRequest};
+use forge_api::readable::counted;
 use forge_client::{Body, Client, Request, path};
 use forge_event::Timestamp;
 use std::path::PathBuf;
@@ -23,6 +25,10 @@ pub enum Verb {
         #[arg(long)]
         all: bool,
     },
+    /// Show a project's spending by day, user or job
+    Spending(books::Spending),
+    /// Show a provider's earnings by day and agent, and when the held ones become payable
+    Earnings(books::Earnings),
     /// Show an account's transactions with a running balance, or export all transactions for hledger
     #[command(after_help = "Examples:
   forge ledger statement --since 2026-12-01 --until 2027-01-01
@@ -114,6 +120,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             let columns: &[Column<AccountBalance>] = &[field!("ACCOUNT", account), field!("BALANCE", balance)];
             session.print_list(&path, usize::MAX, columns).await?;
         }
+        Verb::Spending(options) => return books::spending(session, options).await,
+        Verb::Earnings(options) => return books::earnings(session, options).await,
         Verb::Statement { account, since, until, journal: None } => {
             let from = since.map(|time| time.to_string());
             let to = until.map(|time| time.to_string());
@@ -130,6 +138,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             output::list(format, &statement, &statement.entries, ENTRIES);
             if format.is_table() {
                 output::object(format, &statement, TOTALS);
+            }
+            if statement.account.ends_with(":payable") {
+                output::hint(format, "these are only the released earnings; `forge ledger earnings` shows them all");
             }
         }
         Verb::Statement { journal: Some(file), .. } => {
@@ -153,6 +164,13 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             output::list(format, &prices, &prices.kinds, PRICES);
             if format.is_table() {
                 output::out(&format!("\nA GPU costs as much as {} CPUs.\n", prices.gpu_weight));
+                if let Some(days) = prices.holding_days {
+                    let held_for = counted(days.into(), "day");
+                    output::out(&format!(
+                        "Providers earn {}%, which is held for {held_for}.\n",
+                        prices.provider_percent
+                    ));
+                }
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
-use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
+use forge_api::agent::{Agent, AgentState, MeasuredRate, Provider, TrustLevel};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::{ClearanceRequest, JustificationRequest, RemovalRequest, SettlementRequest};
@@ -122,6 +122,12 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
             form method="post" action={ "/agents/" (agent.id) "/drain" } {
                 button title="Finish the current shards and accept no new ones until the drain is lifted" { "Drain" }
             }
+        }
+        @if session.is_provider() && agent.state != AgentState::Retired && agent.trust_level != TrustLevel::Removed {
+            (confirmation("Retire", "danger", &format!("/agents/{}/retire", agent.id), html! {
+                p { "The agent can never connect again. You keep what it has earned." }
+                button class="danger" { "Retire agent" }
+            }))
         }
         @for action in ACTIONS.iter().filter(|action| !session.is_provider() && action.from.contains(&agent.trust_level)) {
             @let class = if action.verb == "remove" { "danger" } else { "" };
@@ -296,11 +302,11 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
     }
 }
 
-/// Drains, undrains, quarantines, releases, clears or removes the agent, or settles a review of its earnings.
+/// Drains, undrains, retires, quarantines, releases, clears or removes the agent, or settles a review of its earnings.
 pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     let path = format!("/v1/agents/{id}/{verb}");
     let next = format!("/agents/{id}");
-    if verb == "drain" || verb == "undrain" {
+    if matches!(&*verb, "drain" | "undrain" | "retire") {
         session.post_and_redirect(&path, &json!({}), &next).await
     } else if verb == "clear" {
         session.post_and_redirect(&path, &ClearanceRequest { project: form.get("project").into() }, &next).await

@@ -1,55 +1,109 @@
-//! The ledger page: the project's balance and transactions.
+//! The ledger page: the project's balance, and its spending by day, user and job.
 
-use crate::api::with_query;
-use crate::components::{Properties, id_link, link, page_header, pagination, table};
+use super::{csv, files, providers};
+use crate::api::{Api, with_query};
+use crate::charts;
+use crate::components::{Properties, empty_state, id_link, link, name_of, page_header, pagination, table};
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
+use axum::body::Body;
 use axum::extract::Query;
-use forge_api::ledger::{AccountBalance, LedgerEntry, Statement};
+use forge_api::books::Spending;
+use forge_api::csv::{JOB_HEADING, job_row};
+use forge_api::job::Job;
+use forge_api::ledger::{Account, AccountBalance, LedgerEntry, Statement};
+use forge_api::project::Project;
 use forge_api::readable::credits;
 use forge_api::{Problem, page};
 use forge_event::Permission;
+use futures::{StreamExt, TryStreamExt, stream};
 use maud::{Markup, html};
 use serde::Deserialize;
+use std::io;
 
 const PAGE_SIZE: &str = "50";
-const COLUMNS: [(&str, &str); 4] = [("Time", ""), ("Type", ""), ("Reference", ""), ("Amount", "num")];
+const JOB_COLUMNS: [(&str, &str); 5] =
+    [("Job", ""), ("Kind", "hide-sm"), ("User", ""), ("Submitted", "hide-sm"), ("Charged", "num")];
+const ENTRY_COLUMNS: [(&str, &str); 4] = [("Time", ""), ("Type", ""), ("Reference", ""), ("Amount", "num")];
+
+/// What each row of the page's table stands for.
+#[derive(Clone, Copy, PartialEq, Deserialize, Default)]
+#[serde(rename_all = "snake_case")]
+enum By {
+    #[default]
+    Day,
+    User,
+    Job,
+    Entry,
+}
+
+impl By {
+    const ALL: [By; 4] = [By::Day, By::User, By::Job, By::Entry];
+
+    fn name(self) -> &'static str {
+        match self {
+            By::Day => "day",
+            By::User => "user",
+            By::Job => "job",
+            By::Entry => "entry",
+        }
+    }
+
+    fn tab(self) -> String {
+        if self == By::Entry { "Raw entries".into() } else { format!("By {}", self.name()) }
+    }
+}
 
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
+    by: By,
     page: String,
 }
 
-/// Shows the selected project's balances, and one page of the transactions on its available credits.
+impl Params {
+    fn next_url(&self, token: Option<&str>) -> Option<String> {
+        token.map(|token| with_query("/ledger", [("by", self.by.name()), ("page", token)]))
+    }
+}
+
+/// Shows the selected project's balances, a chart of its spending, and one page of the chosen table.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let project = session.require_project()?;
-    let account = format!("project:{}:available", project.id);
-    let query = [("account", &*account), ("limit", PAGE_SIZE), ("page_token", &params.page)];
-    let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
-    let next_url = statement.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
+    let recent_path = format!("/v1/ledger/spending?limit={}", charts::DAYS);
+    let recent_days = session.api.get::<page::Page<Spending>>(recent_path).await?.data;
+    let spent_by_day = recent_days.iter().map(|row| (row.label(), row.spent.as_str()));
+    let rows = match params.by {
+        By::Day | By::User => totals(&session, &params).await?,
+        By::Job => jobs(&session, &params).await?,
+        By::Entry => entries(&session, &params).await?,
+    };
 
-    // The credits reserved for a job are in an account whose name starts with `job:` and the job's ID.
+    // The credits reserved for a job are in an account of its own.
     let mut reserved = Properties::new();
-    for account in accounts(&session, "").await? {
-        if let ["job", id, ..] = account.account.split(':').collect::<Vec<_>>()[..] {
-            reserved = reserved.add(id, link(&format!("/jobs/{id}"), credits(&account.balance)));
+    for (account, balance) in accounts(&session, "").await? {
+        if let Account::JobEscrow(id) = account {
+            reserved = reserved.add(id.to_string(), link(&format!("/jobs/{id}"), credits(&balance)));
         }
     }
 
     let stats = Properties::new()
         .add("Available credits", credits(&project.available))
         .add("Reserved credits", credits(&project.escrow));
+    let download = html! { a class="btn" href={ "/ledger.csv?by=" (params.by.name()) } download { "Download CSV" } };
     let main = html! {
-        (page_header("Ledger", None, html! {}))
+        (page_header("Ledger", None, download))
         (stats.stats())
         div class="with-sidebar" {
-            section #transactions {
-                h2 { "Transactions" }
-                p class="muted" { "A job reserves credits when it starts, and releases what it did not spend." }
-                (table(&COLUMNS, statement.entries.iter().rev().map(|entry| row(&session, entry))))
-                (pagination(statement.entries.len(), None, "transaction", next_url))
+            section #spending {
+                (charts::daily_credits("Spending", &session.clock, spent_by_day))
+                nav class="tabs" aria-label="Tables" {
+                    @for by in By::ALL {
+                        a href={ "/ledger?by=" (by.name()) } aria-current=[(by == params.by).then_some("true")] { (by.tab()) }
+                    }
+                }
+                (rows)
             }
             div {
                 @if !reserved.is_empty() { (reserved.section("reserved", "Reserved by job")) }
@@ -57,30 +111,70 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             }
         }
     };
-    let command = "forge ledger balance";
+    let command = match params.by {
+        By::Entry => "forge ledger statement".into(),
+        by => format!("forge ledger spending --by {}", by.name()),
+    };
     let is_live = params.page.is_empty();
-    Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command, is_live, main }))
+    Ok(layout::page(&session, Page { title: "Ledger", tab: "/ledger", command: &command, is_live, main }))
 }
 
-/// Fetches one page of the project's accounts, or with an `order` of the whole cluster's.
-async fn accounts(session: &Session, order: &str) -> Result<Vec<AccountBalance>, Problem> {
-    let whole_cluster = if order.is_empty() { "" } else { "true" };
-    let query = [("all", whole_cluster), ("order", order), ("limit", "500")];
-    Ok(session.api.get::<page::Page<AccountBalance>>(with_query("/v1/ledger/accounts", query)).await?.data)
+/// Renders a page of the spending by day or by user.
+async fn totals(session: &Session, params: &Params) -> Result<Markup, Problem> {
+    let query = [("by", params.by.name()), ("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let page: page::Page<Spending> = session.api.get(with_query("/v1/ledger/spending", query)).await?;
+    if page.data.is_empty() {
+        return Ok(empty_state("Nothing spent yet", html! { p { "Jobs are charged as their results arrive." } }));
+    }
+    let first_heading = if params.by == By::Day { "Day (UTC)" } else { "User" };
+    let columns = [(first_heading, ""), ("Charged", "num"), ("Refunded", "num"), ("Spent", "num")];
+    let rows = page.data.iter().map(|row| {
+        html! {
+            tr {
+                th scope="row" { (row.label()) }
+                @for amount in [&row.charged, &row.refunded, &row.spent] { td class="num" { (credits(amount)) } }
+            }
+        }
+    });
+    let next_url = params.next_url(page.next_page_token.as_deref());
+    Ok(html! { (table(&columns, rows)) (pagination(page.data.len(), None, params.by.name(), next_url)) })
 }
 
-/// Renders every account of the cluster except those of jobs, which can be very many.
-async fn all_accounts(session: &Session) -> Result<Markup, Problem> {
-    // Projects sort before jobs, and providers and the hub after them, so one page from each end is enough.
-    let is_project = |account: &AccountBalance| account.account.starts_with("project:");
-    let projects = accounts(session, "asc").await?.into_iter().filter(is_project);
-    let others = accounts(session, "desc").await?.into_iter();
-    let others = others.filter(|account| !is_project(account) && !account.account.starts_with("job:"));
-    let rows = projects.chain(others).fold(Properties::new(), |rows, row| rows.add(row.account, credits(&row.balance)));
-    Ok(rows.section("accounts", "All accounts"))
+/// Renders a page of jobs with their charges.
+async fn jobs(session: &Session, params: &Params) -> Result<Markup, Problem> {
+    let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let page: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
+    let rows = page.data.iter().map(|job| {
+        html! {
+            tr #(job.id) {
+                th scope="row" { (link(&format!("/jobs/{}", job.id), name_of(job))) }
+                td class="hide-sm" { (job.kind) }
+                td { (job.owner.as_deref().unwrap_or_default()) }
+                td class="hide-sm nowrap" { (session.clock.minutes(&job.created_at)) }
+                td class="num" { (credits(&job.credits.spent)) }
+            }
+        }
+    });
+    Ok(html! {
+        (table(&JOB_COLUMNS, rows))
+        (pagination(page.data.len(), None, "job", params.next_url(page.next_page_token.as_deref())))
+        p class="muted" { "Refunds and deleted jobs count only by day and by user." }
+    })
 }
 
-fn row(session: &Session, entry: &LedgerEntry) -> Markup {
+/// Renders a page of the entries of the project's available credits.
+async fn entries(session: &Session, params: &Params) -> Result<Markup, Problem> {
+    let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
+    let next_url = params.next_url(statement.next_page_token.as_deref());
+    Ok(html! {
+        (table(&ENTRY_COLUMNS, statement.entries.iter().rev().map(|entry| entry_row(session, entry))))
+        (pagination(statement.entries.len(), None, "transaction", next_url))
+        p class="muted" { "A job reserves credits when it starts, and releases what it did not spend." }
+    })
+}
+
+fn entry_row(session: &Session, entry: &LedgerEntry) -> Markup {
     html! {
         tr id={ "e" (entry.index) } {
             td { (session.clock.seconds(&entry.at)) }
@@ -92,4 +186,74 @@ fn row(session: &Session, entry: &LedgerEntry) -> Markup {
             td class="num" { (credits(&entry.amount)) }
         }
     }
+}
+
+/// Fetches one page of the project's accounts, or with an `order` of the whole cluster's, each with its balance.
+async fn accounts(session: &Session, order: &str) -> Result<Vec<(Account, String)>, Problem> {
+    let whole_cluster = if order.is_empty() { "" } else { "true" };
+    let query = [("all", whole_cluster), ("order", order), ("limit", "500")];
+    let page: page::Page<AccountBalance> = session.api.get(with_query("/v1/ledger/accounts", query)).await?;
+    Ok(page.data.into_iter().filter_map(|row| Some((row.account.parse().ok()?, row.balance))).collect())
+}
+
+/// Renders every account of the cluster by its owner's name, except those of jobs, which can be very many.
+async fn all_accounts(session: &Session) -> Result<Markup, Problem> {
+    let projects: Vec<Project> = session.api.all("/v1/projects").await?;
+    let providers = providers::by_id(session).await?;
+    let project_name = |id: String| projects.iter().find(|project| project.id == id).map_or(id, |it| it.name.clone());
+    let provider_name = |id: String| providers.get(&id).map_or(id, |provider| provider.name.clone());
+
+    // Projects sort before jobs, and providers and the hub after them, so one page from each end is enough.
+    let is_project = |(account, _): &(Account, String)| matches!(account, Account::ProjectAvailable(_));
+    let of_projects = accounts(session, "asc").await?.into_iter().filter(is_project);
+    let others = accounts(session, "desc").await?.into_iter().rev().filter(|row| !is_project(row));
+    let mut rows = Properties::new();
+    for (account, balance) in of_projects.chain(others) {
+        let name = match account {
+            Account::JobEscrow(_) => continue,
+            Account::ProjectAvailable(id) => format!("Project {}", project_name(id.to_string())),
+            Account::ProviderHeld(id) => format!("Held for {}", provider_name(id.to_string())),
+            Account::ProviderPayable(id) => format!("Payable to {}", provider_name(id.to_string())),
+            Account::HubFee => "Hub's fees".into(),
+            Account::HubRounding => "Hub's rounding".into(),
+            Account::HubVerification => "Hub's verification".into(),
+            Account::EquityIssued => "Issued".into(),
+        };
+        rows = rows.add(name, html! { span title=(account) { (credits(&balance)) } });
+    }
+    Ok(rows.section("accounts", "All accounts"))
+}
+
+/// Exports all rows of the chosen table, newest first and without rounding.
+pub async fn download(session: Session, Query(Params { by, .. }): Query<Params>) -> PageResult {
+    let body = match by {
+        By::Day | By::User => {
+            let path = with_query("/v1/ledger/spending", [("by", by.name()), ("limit", csv::PAGE_SIZE)]);
+            let rows = |rows: Vec<Spending>| rows.iter().map(Spending::csv_row).collect();
+            csv::of_list(session.api, path, Spending::csv_heading(by.name()), rows).await?
+        }
+        By::Job => {
+            let path = with_query("/v1/jobs", [("limit", csv::PAGE_SIZE)]);
+            let rows = |jobs: Vec<Job>| jobs.iter().map(job_row).collect();
+            csv::of_list(session.api, path, JOB_HEADING.into(), rows).await?
+        }
+        By::Entry => all_entries(session.api).await?,
+    };
+    Ok(files::csv(&format!("ledger-by-{}.csv", by.name()), body))
+}
+
+/// Streams the entries of the project's available credits as CSV. A failure on the way aborts the download.
+async fn all_entries(api: Api) -> Result<Body, Problem> {
+    let path = |token: &str| with_query("/v1/ledger/statements", [("limit", csv::PAGE_SIZE), ("page_token", token)]);
+    let lines = |statement: &Statement| String::from_iter(statement.entries.iter().rev().map(LedgerEntry::csv_row));
+    let first: Statement = api.get(path("")).await?;
+    let start = LedgerEntry::CSV_HEADING.to_owned() + &lines(&first);
+    let rest = stream::try_unfold((api, first.next_page_token), move |(mut api, token)| async move {
+        let Some(token) = token else { return Ok(None) };
+        api.renew_deadline();
+        let earlier: Statement = api.get(path(&token)).await?;
+        Ok::<_, Problem>(Some((lines(&earlier), (api, earlier.next_page_token))))
+    });
+    let text = stream::iter([Ok(start)]).chain(rest);
+    Ok(Body::from_stream(text.map_err(|problem: Problem| io::Error::other(problem.detail))))
 }

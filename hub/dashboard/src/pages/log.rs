@@ -32,7 +32,7 @@ const CATEGORIES: [(&str, &str); 9] = [
     ("Failed checks", FAILED_CHECKS),
     (
         "Operator actions",
-        "agent.trust_level_requested,agent.drained,agent.undrained,enrolment.created,enrolment.revoked,\
+        "agent.trust_level_requested,agent.drained,agent.undrained,agent.retired,enrolment.created,enrolment.revoked,\
          verification.changed,project.*,quota.*,payout.*,key.*,credit.issued,credit.revoked",
     ),
     ("Agents", "agent.*,pool.*,machine.*"),

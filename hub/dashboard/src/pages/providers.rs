@@ -1,22 +1,26 @@
 //! The provider list and the provider page: earnings and payouts.
 
+use super::{csv, files};
 use crate::api::with_query;
-use crate::components::{Properties, confirmation, label, link, page_header, table};
+use crate::charts;
+use crate::components::{Properties, confirmation, id_link, label, link, page_header, pagination, table};
 use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use forge_api::agent::Provider;
+use forge_api::books::{DailyEarnings, HeldEarnings};
 use forge_api::ledger::{Payout, PayoutState};
-use forge_api::readable::credits;
+use forge_api::readable::{credits, grouped};
 use forge_api::requests::{ConfirmRequest, PayoutRequest, ReasonRequest};
 use forge_api::{Problem, page};
 use forge_event::Permission;
 use maud::{Markup, html};
+use serde::Deserialize;
 use std::collections::BTreeMap;
 
-const HOLDBACK: &str = "Held credits become payable once two later results from the same agent are confirmed, or after one to two days unless the agent is quarantined.";
+const HOLDBACK: &str = "Earnings are held for some days before they become payable, and for as long as their agent is quarantined or under review.";
 const COLUMNS: [(&str, &str); 6] = [
     ("Provider", ""),
     ("Earned", "num"),
@@ -30,6 +34,25 @@ const COLUMNS: [(&str, &str); 6] = [
 const PAYOUTS_MAX: &str = "50";
 const HISTORY_COLUMNS: [(&str, &str); 5] =
     [("Payout", "hide-sm"), ("Settled", ""), ("State", ""), ("Reference or reason", ""), ("Amount", "num")];
+
+const PAGE_SIZE: &str = "50";
+const HELD_COLUMNS: [(&str, &str); 3] = [("Agent", ""), ("Becomes payable", ""), ("Held", "num")];
+const EARNINGS_COLUMNS: [(&str, &str); 7] = [
+    ("Day (UTC)", ""),
+    ("Agent", ""),
+    ("Results", "num hide-sm"),
+    ("Earned", "num"),
+    ("Forfeited", "num hide-sm"),
+    ("Released", "num hide-sm"),
+    ("Paid", "num hide-sm"),
+];
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub struct Params {
+    /// The page of the statement.
+    page: String,
+}
 
 /// Fetches all providers.
 pub async fn by_id(session: &Session) -> Result<BTreeMap<String, Provider>, Problem> {
@@ -51,7 +74,7 @@ pub fn earnings(rows: Properties, provider: &Provider) -> Properties {
 /// Lists the providers' earnings and pending payouts. A provider's key gets that provider's page instead.
 pub async fn list(session: Session) -> PageResult {
     if let Some(own) = session.key.provider.clone() {
-        return show(session, Path(own)).await;
+        return show(session, Path(own), Query(Params::default())).await;
     }
     let providers = by_id(&session).await?;
     let payouts: Vec<Payout> = session.api.all("/v1/payouts?state=pending&order=asc").await?;
@@ -85,7 +108,8 @@ pub async fn list(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Providers", tab: "/agents", command, is_live: true, main }))
 }
 
-pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
+/// Shows a provider's earnings, what is held of them, and its payouts.
+pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
     let provider: Provider = session.api.get(format!("/v1/providers/{id}")).await?;
     let payouts_path = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
     let recent = session.api.get::<page::Page<Payout>>(payouts_path).await?.data;
@@ -104,6 +128,8 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
             @for payout in &pending { (pending_payout(&session, payout, &provider.name)) }
             @if pending.is_empty() { (request_form(&session, &provider)) }
         }
+        (held(&session, &provider.id).await?)
+        (statement(&session, &provider.id, &params).await?)
         @if !history.is_empty() {
             section #history {
                 h2 { "Payout history" }
@@ -112,9 +138,93 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         }
     };
     let title = format!("Provider {id}");
-    let command = format!("forge provider list {id}");
+    let command = format!("forge ledger earnings {id}");
     let tab = if session.is_provider() { "/providers" } else { "/agents" };
-    Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: true, main }))
+    Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: params.page.is_empty(), main }))
+}
+
+/// Renders the held earnings with their dates, if there are any.
+async fn held(session: &Session, id: &str) -> Result<Markup, Problem> {
+    let page: page::Page<HeldEarnings> = session.api.get(format!("/v1/providers/{id}/held?limit={PAGE_SIZE}")).await?;
+    let rows = page.data.iter().map(|row| {
+        html! {
+            tr {
+                td { (agent_name(session, row.agent.as_deref(), row.host.as_deref())) }
+                td class="wrap" { (row.payable_when()) }
+                td class="num" { (credits(&row.amount)) }
+            }
+        }
+    });
+    Ok(html! {
+        @if !page.data.is_empty() {
+            section #held {
+                (heading_with_download("Held", &format!("/providers/{id}/held.csv")))
+                (table(&HELD_COLUMNS, rows))
+                @if page.next_page_token.is_some() { p class="muted" { "These are the first. The CSV file has them all." } }
+            }
+        }
+    })
+}
+
+/// Renders a chart of the earnings, and one page of them by day and agent.
+async fn statement(session: &Session, id: &str, params: &Params) -> Result<Markup, Problem> {
+    let path = format!("/v1/providers/{id}/earnings");
+    let days: page::Page<DailyEarnings> = session.api.get(format!("{path}?by=day&limit={}", charts::DAYS)).await?;
+    let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let page: page::Page<DailyEarnings> = session.api.get(with_query(&path, query)).await?;
+    let rows = page.data.iter().map(|row| {
+        html! {
+            tr {
+                td class="nowrap" { (row.day) }
+                td class="wrap" {
+                    (agent_name(session, row.agent.as_deref(), row.host.as_deref()))
+                    @if !row.deductions.is_empty() { p class="muted small" { (row.notes()) } }
+                }
+                td class="num hide-sm" { (grouped(row.results)) }
+                td class="num" { (credits(&row.earned)) }
+                @for amount in [&row.forfeited, &row.released, &row.paid] { td class="num hide-sm" { (credits(amount)) } }
+            }
+        }
+    });
+    let next_url =
+        page.next_page_token.as_deref().map(|token| with_query(&format!("/providers/{id}"), [("page", token)]));
+    Ok(html! {
+        @if !page.data.is_empty() {
+            section #earnings {
+                (charts::daily_credits("Earnings", &session.clock, days.data.iter().map(|row| (&*row.day, &*row.earned))))
+            }
+            section #statement {
+                (heading_with_download("Statement", &format!("/providers/{id}/earnings.csv")))
+                (table(&EARNINGS_COLUMNS, rows))
+                (pagination(page.data.len(), None, "row", next_url))
+            }
+        }
+    })
+}
+
+fn heading_with_download(heading: &str, url: &str) -> Markup {
+    html! { div class="row between" { h2 { (heading) } a href=(url) download { "Download CSV" } } }
+}
+
+/// Names the agent of a row. An agent without a host name has been forgotten, and so has no page.
+fn agent_name(session: &Session, agent: Option<&str>, host: Option<&str>) -> Markup {
+    match (agent, host) {
+        (Some(id), Some(host)) => html! { (host) " " (id_link(session, id)) },
+        (Some(id), None) => html! { span class="id" { (id) } },
+        (None, _) => html! { span class="muted" { "All agents" } },
+    }
+}
+
+pub async fn download_earnings(session: Session, Path(id): Path<String>) -> PageResult {
+    let path = format!("/v1/providers/{id}/earnings?limit={}", csv::PAGE_SIZE);
+    let rows = |rows: Vec<DailyEarnings>| rows.iter().map(DailyEarnings::csv_row).collect();
+    Ok(files::csv("earnings.csv", csv::of_list(session.api, path, DailyEarnings::CSV_HEADING.into(), rows).await?))
+}
+
+pub async fn download_held(session: Session, Path(id): Path<String>) -> PageResult {
+    let path = format!("/v1/providers/{id}/held?limit={}", csv::PAGE_SIZE);
+    let rows = |rows: Vec<HeldEarnings>| rows.iter().map(HeldEarnings::csv_row).collect();
+    Ok(files::csv("held.csv", csv::of_list(session.api, path, HeldEarnings::CSV_HEADING.into(), rows).await?))
 }
 
 fn settled_payout(session: &Session, payout: &Payout) -> Markup {

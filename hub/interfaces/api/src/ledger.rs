@@ -34,6 +34,18 @@ pub struct LedgerEntry {
     pub reference: Option<String>,
 }
 
+impl LedgerEntry {
+    /// The header row for [`LedgerEntry::csv_row`].
+    pub const CSV_HEADING: &str = "time,index,type,job,reference,amount,balance\n";
+
+    /// Formats the entry as a line of CSV.
+    pub fn csv_row(&self) -> String {
+        let job = self.job.as_deref().unwrap_or_default();
+        let reference = self.reference.as_deref().unwrap_or_default();
+        csv::line([&self.at, &self.index.to_string(), &self.r#type, job, reference, &self.amount, &self.balance])
+    }
+}
+
 /// An account statement. The opening balance plus all entries equals the closing balance.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Statement {
@@ -53,21 +65,7 @@ pub struct Statement {
 impl Statement {
     /// Formats the entries as CSV with a header row.
     pub fn csv(&self) -> String {
-        let mut lines = String::from("time,index,type,job,reference,amount,balance\n");
-        for entry in &self.entries {
-            let index = entry.index.to_string();
-            let cells = [
-                Some(&entry.at),
-                Some(&index),
-                Some(&entry.r#type),
-                entry.job.as_ref(),
-                entry.reference.as_ref(),
-                Some(&entry.amount),
-                Some(&entry.balance),
-            ];
-            lines += &csv::line(cells.map(|cell| cell.map_or("", String::as_str)));
-        }
-        lines
+        LedgerEntry::CSV_HEADING.to_owned() + &String::from_iter(self.entries.iter().map(LedgerEntry::csv_row))
     }
 }
 

@@ -24,6 +24,7 @@ pub mod agent_tasks;
 pub mod arguments;
 pub mod attempt;
 pub mod blob;
+pub mod books;
 pub mod catalogue;
 pub mod change;
 pub mod checkpoint;

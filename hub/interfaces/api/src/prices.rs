@@ -29,6 +29,10 @@ pub struct Prices {
     /// The percentage of each charge that the agent's provider earns.
     #[schema(example = 90)]
     pub provider_percent: u64,
+    /// What an agent earns today becomes payable this many days later. Null from a hub of release 0.3.
+    #[serde(default)]
+    #[schema(example = 3)]
+    pub holding_days: Option<u32>,
     /// A task pays as much for one GPU as for this many CPUs.
     #[serde(default)]
     #[schema(example = 8)]
@@ -46,7 +50,7 @@ pub struct KindPrice {
 
 impl Prices {
     /// Describes a price table, including the kinds that it does not list.
-    pub fn of(table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
+    pub fn of(table: &PricesChanged, holding_days: u32, adapters: &dyn Adapters) -> Prices {
         let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
             kind,
             credits_per_cpu_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
@@ -55,6 +59,7 @@ impl Prices {
             version: table.version,
             kinds: kinds.collect(),
             provider_percent: table.payout.of(100) as u64,
+            holding_days: Some(holding_days),
             gpu_weight: table.gpu_weight,
         }
     }

@@ -32,6 +32,9 @@ const NOT_STARTED: [FailureCode; 20] = [
     FailureCode::UnknownKind,
 ];
 
+/// The options of commands that such an agent has, but does not list, because its release required them of all agents.
+const UNLISTED_FEATURES: [&str; 2] = ["command.each.table", "command.checkpoint"];
+
 /// A [`Hello`] that does not identify the agent's process.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PreviousHello {
@@ -48,7 +51,10 @@ pub struct PreviousHello {
 }
 
 impl From<PreviousHello> for Hello {
-    fn from(hello: PreviousHello) -> Hello {
+    fn from(mut hello: PreviousHello) -> Hello {
+        if let Some(features) = &mut hello.capabilities.features {
+            features.extend(UNLISTED_FEATURES);
+        }
         Hello {
             // An ephemeral agent enrols again at each start, so all of its sessions come from one process.
             process: hello.capabilities.is_ephemeral.then_some(ProcessId(0)),

@@ -1,6 +1,7 @@
 //! Builds the response bodies of `forge-api` from the state. Nothing here performs I/O.
 
 mod agent;
+pub mod books;
 mod cluster;
 mod cluster_summary;
 mod explanation;

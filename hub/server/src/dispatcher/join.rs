@@ -49,7 +49,7 @@ pub(super) async fn join<C: Connection>(
         return Err(CloseCode::Unavailable);
     }
     let agent = agent_of_key(hub, key).await?;
-    if hub.read(|world| world.verification.trust().is_removed(agent)) {
+    if hub.read(|world| world.is_shut_out(agent)) {
         return Err(CloseCode::Removed);
     }
 

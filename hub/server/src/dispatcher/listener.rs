@@ -194,7 +194,14 @@ pub(super) fn close_incompatible(connection: &impl forge_network::Connection, mi
 /// Like [`close`], but tells a removed agent why it was removed.
 pub(super) fn close_session(hub: &Hub, connection: &impl forge_network::Connection, key: &[u8; 32], code: CloseCode) {
     let why = match code {
-        CloseCode::Removed => hub.read(|world| Explainer(world).trust_level(agent_of(world, key)?)),
+        CloseCode::Removed => hub.read(|world| {
+            let agent = agent_of(world, key)?;
+            if world.agents[agent].is_retired {
+                Some("it was retired".into())
+            } else {
+                Explainer(world).trust_level(agent)
+            }
+        }),
         _ => None,
     };
     connection.close(code.number(), why.as_deref().unwrap_or(code.phrase()));

@@ -52,7 +52,7 @@ pub(super) fn live_leases(
 ) -> Result<(EventIndex, Vec<LeaseId>), CloseCode> {
     let record = world.agents.get(agent).ok_or(CloseCode::Unknown)?;
     let is_current = record.session.is_some_and(|s| s.node == node && s.joined == joined);
-    if world.verification.trust().is_removed(agent) {
+    if world.is_shut_out(agent) {
         return Err(CloseCode::Removed);
     }
     if !is_current {

@@ -320,6 +320,7 @@ fn route_batch(hub: &Hub, sessions: &Sessions, batch: &CommittedBatch) {
             Event::AgentJoined(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::AgentLost(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::AgentRemoved(e) => sessions.notify(e.agent, || SessionEvent::Resync),
+            Event::AgentRetired(e) => sessions.notify(e.agent, || SessionEvent::Resync),
             Event::NodeLost(e) if e.node == hub.node() => sessions.notify_all(|| SessionEvent::Resync),
             Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::NodeRemoved(_) => {
                 sessions.notify_all(|| SessionEvent::HubsChanged)

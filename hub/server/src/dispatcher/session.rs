@@ -97,6 +97,8 @@ struct Session<'a, C: Connection> {
     /// The projects to which the agent has proved that it once had access.
     granted_projects: BTreeSet<ProjectId>,
     ended: bool,
+    /// Whether the agent has sent `Leaving`.
+    is_leaving: bool,
 }
 
 /// A session frees its buffers after being idle for this long. Most agents are idle most of the time.
@@ -148,6 +150,7 @@ impl<'a, C: Connection> Session<'a, C> {
             cached_at: Instant::now(),
             granted_projects: BTreeSet::new(),
             ended: false,
+            is_leaving: false,
         }
     }
 
@@ -311,7 +314,10 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok(AgentToHub::Saving { lease }) => self.handle_saving(lease),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),
-            Ok(AgentToHub::Leaving) => self.machine.handle_leaving(),
+            Ok(AgentToHub::Leaving) => {
+                self.is_leaving = true;
+                self.machine.handle_leaving();
+            }
             // Do not log the message itself, which may be large.
             Ok(_) => self.protocol_error("unexpected message on the control stream"),
             Err(ControlError::Frame(error)) => self.protocol_error(&error.to_string()),
@@ -410,8 +416,19 @@ impl<'a, C: Connection> Session<'a, C> {
             Ok((as_of, leases)) => {
                 self.machine.handle_live(as_of, leases);
             }
+            // This node can apply the agent's departure before the leader's reply arrives. Telling the agent to
+            // reconnect would then keep it from ever leaving.
+            Err(CloseCode::Rejoin) if self.is_leaving && self.has_signed_all() => self.end(CloseCode::Done),
             Err(code) => self.end(code),
         }
+    }
+
+    /// Returns whether the log has the agent's signature for all of its results.
+    fn has_signed_all(&self) -> bool {
+        self.hub.read(|world| {
+            let chain = world.agents.get(self.agent).map(|_| &world.aggregation.chains()[self.agent]);
+            chain.is_some_and(|chain| chain.signed == chain.position())
+        })
     }
 
     /// Sends the agent the current addresses of the hub's nodes.

@@ -127,6 +127,7 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::EnrolmentRevoked(e) => line!(info, index, "enrolment token revoked", token = %e.enrolment, key),
         Event::AgentRejected(e) => line!(warn, index, "agent rejected", agent = %e.agent, reason = e.reason),
         Event::AgentDrained(e) => line!(info, index, "agent drained", agent = %e.agent, reason = e.reason, key),
+        Event::AgentRetired(e) => line!(info, index, "agent retired", agent = %e.agent, key),
         Event::AgentUndrained(e) => line!(info, index, "agent drain lifted", agent = %e.agent, key),
         Event::AgentForgotten(e) => line!(info, index, "agent forgotten after a long absence", agent = %e.agent),
         Event::ProviderSuspended(e) => line!(warn, index, "provider suspended", provider = %e.provider),

@@ -451,7 +451,7 @@ pub fn events() -> Vec<Event> {
             reason: Some("the agents are needed elsewhere".into()),
         }
         .into(),
-        CreditPosted { agent, provider: ProviderId(12), amount: Credits(1_500_000), reason: PostReason::Verified }
+        CreditPosted { agent, provider: ProviderId(12), amount: Credits(1_500_000), reason: PostReason::Expired }
             .into(),
         ReviewSettled { agent, project: ProjectId(4), refund: Credits(250_000) }.into(),
         CreditReturned {
@@ -469,6 +469,7 @@ pub fn events() -> Vec<Event> {
         forge_event::ClusterFormed { voters: vec![NodeId(1), NodeId(2), NodeId(3)] }.into(),
         forge_event::SchedulingChanged { preempt_after: Some(DurationMs(600_000)) }.into(),
         forge_event::PreemptionOrdered { job, agent, shard: 17, attempt: 1, for_job: JobId(1900), for_shard: 3 }.into(),
+        forge_event::AgentRetired { agent }.into(),
         forge_event::LineageRecorded {
             job,
             reused: Vec::new(),

@@ -11,6 +11,7 @@
 
 use super::decider::Decider;
 use crate::agents::{Kept, Lost};
+use crate::rejection::{Admitted, Rejection};
 use crate::scheduler::Grace;
 use crate::world::World;
 use alloc::vec::Vec;
@@ -47,6 +48,28 @@ pub fn availability_changed(world: &mut World, id: AgentId) {
     let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
     world.scheduler.fleet_mut().set_draining(id, is_draining);
     restart_absence(world, id);
+}
+
+/// Checks that an agent can retire now.
+pub fn admit_retirement(world: &World, id: AgentId) -> Admitted {
+    let agent = world.agents.get(id).ok_or_else(|| Rejection::not_found(id))?;
+    let reason = if agent.anchor {
+        "it is an anchor, which an operator has to remove instead"
+    } else if world.aggregation.chains()[id].accepted().next().is_some() {
+        // The agent could never sign these, and would lose their pay.
+        "it has results that it has not signed yet; drain or stop it first"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::invalid_transition("retire the agent", reason))
+}
+
+/// Ends the session of an agent that has retired. In every other respect it is just offline, so that retiring is no way
+/// out of a check, a quarantine or a verdict.
+pub fn retired(world: &mut World, id: AgentId) {
+    if world.agents[id].session.is_some() {
+        disconnect(world, id, Grace::None);
+    }
 }
 
 /// Ends a session whose connection has closed or broken.
@@ -102,15 +125,17 @@ pub fn restart_absence(world: &mut World, id: AgentId) {
     let awaits_heir = world.scheduler.fleet().outvotes(id).any(|(_, outvoted)| !outvoted.is_inherited);
     let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect() && !awaits_heir;
     let absence_max = if is_routine && agent.capabilities.is_ephemeral {
-        // Being forgotten releases the holdback, so a dishonest agent could otherwise escape a refund by leaving.
-        // Earnings from unlimited projects, which may overdraw their balance, do not extend the wait.
-        let is_refundable = world.ledger.holdback().held(id).keys().any(|project| !world.is_unlimited(*project));
-        if is_refundable { FLEET_ABSENCE_MAX } else { EPHEMERAL_ABSENCE_MAX }
+        EPHEMERAL_ABSENCE_MAX
     } else if is_routine && agent.is_fleet {
         FLEET_ABSENCE_MAX
     } else {
         ABSENCE_MAX
     };
+    // Being forgotten releases the holdback, so wait until all of it is due. A dishonest agent could otherwise escape
+    // a refund by leaving. Earnings from unlimited projects, which may overdraw their balance, do not extend the wait.
+    let last_expiry = world.ledger.holdback().last_expiry(id, |project| !world.is_unlimited(project));
+    let held_for = DurationMs(last_expiry.map_or(0, |expiry| expiry.0.saturating_sub(world.elapsed().0)));
+    let absence_max = absence_max.max(held_for);
     // While an unfinished job may refer to the agent, there is no countdown. `job_finished` restarts it.
     let kept = match world.scheduler.unfinished_job_known_to(id) {
         Some(job) => Kept::ForJob(job),
@@ -155,8 +180,7 @@ pub fn forget_expired(d: &mut Decider<'_>) {
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
         // Get everything that is held, by asking what is releasable at the latest possible time.
-        // The number of confirmations then makes no difference, so 0 will do.
-        let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
+        let held = world.ledger.holdback().releasable(agent, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;
         }

@@ -9,34 +9,36 @@
 //!
 //! A job's *escrow* is the credits that are reserved for it. An agent's *holdback* is the part of its earnings that is
 //! still held, and that it can forfeit. The holdback is *frozen*, so that none of it is released, while the agent is
-//! quarantined. An agent's `independent_count` is the number of its results that were confirmed by an anchor (an agent
-//! that the operator trusts) or, in a cluster without anchors, by another provider. A `Rate` is a price per result, as
-//! a fraction.
+//! quarantined. A `Rate` is a price per result, as a fraction.
 
 use super::decider::Decider;
-use crate::ledger::{Account, Refund};
+use crate::ledger::{Account, HoldingTerms, Refund};
 use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, CreditAccrued, CreditForfeited, CreditPosted, CreditReleased, CreditReturned, CreditShared, Credits,
-    JobId, PaidResults, PostReason, Rate, TransferId,
+    JobId, PaidResults, PostReason, Rate, TransferId, VerificationSetting,
 };
 
 /// Maximum number of agents whose expired holdback one batch releases.
 const EXPIRED_AGENTS_MAX: usize = 1024;
 
+/// Returns how the earnings that an agent makes now are held.
+pub fn holding_terms(world: &World, agent: AgentId) -> HoldingTerms {
+    HoldingTerms {
+        days: world.verification.setting(VerificationSetting::HoldingDays),
+        is_frozen: world.verification.trust()[agent].is_holdback_frozen(),
+    }
+}
+
 /// Moves the pay for `count` results that an agent has just signed into its holdback.
 ///
 /// `accrual` is the `credit.accrued` transfer that paid for those results.
 pub fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: u64) {
-    let reputation = &world.verification.trust()[agent];
-    // The pay is released once later results of the agent are confirmed. Spot checks that are already under way concern
-    // earlier results, so add them to the baseline from which confirmations are counted.
-    let confirmations = reputation.independent_count + u64::from(world.verification.spot_checks().count_of(agent));
-    let is_frozen = reputation.is_holdback_frozen();
+    let terms = holding_terms(world, agent);
     let now = world.now();
-    world.ledger.hold_back(agent, accrual, count, confirmations, is_frozen, now);
+    world.ledger.hold_back(agent, accrual, count, terms, now);
     // A signature can arrive after its agent has disconnected. Restart the countdown to forgetting the agent, so that
     // it stays in the state while these earnings are held.
     if world.agents[agent].session.is_none() {
@@ -125,29 +127,16 @@ pub fn forfeit_holdback(d: &mut Decider<'_>) {
     }
 }
 
-/// Makes held earnings payable once later results have been confirmed, or once they have gone unchallenged for long
-/// enough.
+/// Makes held earnings payable once they are due, unless they are frozen.
 pub fn release_holdback(d: &mut Decider<'_>) {
-    // Posting credits moves them out of the holdback, and makes them payable to the agent's provider.
-    let release = |d: &mut Decider<'_>, agent, reason| {
-        let reputation = &d.world.verification.trust()[agent];
-        let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.elapsed());
-        if !reputation.is_holdback_frozen()
-            && let Some(amount) = amount
-        {
-            d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
-        }
-    };
-    // These agents have had a result confirmed independently in this batch.
-    for agent in d.world.verification.trust().confirmed().clone() {
-        release(d, agent, PostReason::Verified);
-    }
-    for agent in d.world.ledger.holdback().expired(d.world.elapsed()).take(EXPIRED_AGENTS_MAX).collect::<BTreeSet<_>>()
-    {
+    let now = d.world.elapsed();
+    let agents: BTreeSet<AgentId> = d.world.ledger.holdback().expired(now).take(EXPIRED_AGENTS_MAX).collect();
+    for agent in agents {
         if d.is_full() {
             return;
         }
-        release(d, agent, PostReason::Expired);
+        let amount = d.world.ledger.holdback().releasable(agent, now).expect("the agent's first tranche is due");
+        d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason: PostReason::Expired });
     }
 }
 

@@ -164,23 +164,22 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
     try_finish_stage(world, e.job);
 }
 
-/// Counts a confirmed result towards its agent's trust level and holdback, and towards the cluster's error rate.
+/// Counts a confirmed result towards its agent's trust level, and towards the cluster's error rate.
 fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     let SignedResult { agent, lease, .. } = check.result;
-    let is_independent = check.confirmations().any(|verifier| may_release_holdback(world, verifier.agent, agent));
-    if is_independent {
+    if check.confirmations().any(|verifier| may_vouch_for(world, verifier.agent, agent)) {
         // The shard is now known to be computable. If it was a rerun, the agent that failed it is to blame.
         world.verification.trust_mut().resolve_rerun(lease.job, lease.shard, world.batch.index);
     }
     world.verification.record_outcome(&check.result, CheckOutcome::Confirmed);
     // A confirmation also doubles the lease limit of an agent on probation, which the scheduler has to be told.
-    world.verification.trust_mut().record_confirmation(agent, is_independent);
+    world.verification.trust_mut().record_confirmation(agent);
     sync_lease_limit(world, agent);
 }
 
 /// Returns whether a verifier is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
-/// one provider could otherwise release each other's holdback.
-fn may_release_holdback(world: &World, verifier: AgentId, agent: AgentId) -> bool {
+/// one provider could otherwise fake a result, in order to frame a rival that has failed the shard.
+fn may_vouch_for(world: &World, verifier: AgentId, agent: AgentId) -> bool {
     let verifier = &world.agents[verifier];
     let agent = &world.agents[agent];
     verifier.anchor || !world.agents.has_anchors() && verifier.provider != agent.provider

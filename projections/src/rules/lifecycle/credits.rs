@@ -15,7 +15,7 @@
 use super::jobs::funding;
 use crate::adapter::Adapters;
 use crate::aggregation::Outcome;
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, SpendingSums};
 use crate::rules::base::agents;
 use crate::rules::base::payments::hold_back;
 use crate::rules::execution;
@@ -53,8 +53,7 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     | Event::CreditVoided(CreditVoided { job, .. })
     | Event::CreditRefunded(CreditRefunded { job, .. }) = event
     {
-        // Update the total that the job has been charged.
-        world.jobs.charge(*job, Ledger::charged_by(&entries));
+        charge(world, *job, Ledger::charged_by(&entries));
     }
     if let Event::CreditForfeited(CreditForfeited { agent, .. })
     | Event::CreditReturned(CreditReturned { agent, .. })
@@ -71,18 +70,21 @@ pub fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     world.batch.metadata.entries = entries;
 }
 
+/// Adds to what a job has been charged, and to the daily totals of its owner. A refund is negative.
+fn charge(world: &mut World, id: JobId, charged: i128) {
+    world.jobs.charge(id, charged);
+    let job = &world.jobs[id];
+    let owner = world.tenants.user_of(job.by.key);
+    world.ledger.books_mut().add_spending(job.project(), owner, world.at, SpendingSums { charged, refunded: 0 });
+}
+
 /// Takes the earnings that an event has made payable out of their agent's holdback.
 fn release_earnings(world: &mut World, e: &CreditPosted) {
-    // The event states only an amount. The ledger finds the earnings behind it again, from the agent's count of
-    // independent confirmations and from the time.
-    let confirmations = world.verification.trust()[e.agent].independent_count;
+    // The event states only an amount. The ledger finds the earnings behind it again from the time.
     // An agent that is being forgotten gets everything that is held, as if all of it had expired.
     let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { world.elapsed() };
-    let last_earned = world.ledger.release_holdback(e.agent, confirmations, expired_by);
+    let last_earned = world.ledger.release_holdback(e.agent, expired_by);
     world.batch.record_cause(last_earned);
-    if e.reason == PostReason::Verified {
-        world.batch.record_cause(world.verification.trust().last_evidence());
-    }
 }
 
 /// Records why an event has taken earnings from an agent's holdback, if it is such an event.

@@ -8,6 +8,7 @@ use crate::judge::ReportedOutcome;
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::agents::restart_absence;
+use crate::rules::base::payments::holding_terms;
 use crate::world::World;
 use alloc::format;
 use forge_event::{AgentId, DurationMs, LeaseId, ReviewSettled, ShardId};
@@ -69,9 +70,8 @@ pub fn admit(world: &World, e: &ReviewSettled) -> Admitted {
 /// Closes a review, and notes its refund.
 pub fn settled(world: &mut World, e: &ReviewSettled) {
     let now = world.now();
-    let reputation = &world.verification.trust()[e.agent];
-    let is_frozen = reputation.is_holdback_frozen();
-    world.ledger.holdback_mut().close_review(e.agent, e.project, reputation.independent_count, is_frozen, now);
+    let terms = holding_terms(world, e.agent);
+    world.ledger.holdback_mut().close_review(e.agent, e.project, terms, now);
     world.ledger.request_refund(Refund { agent: e.agent, only: Some((e.project, e.refund)), cause: now.index });
     restart_absence(world, e.agent);
 }

@@ -7,13 +7,12 @@
 use super::{Trust, TrustLevelChange};
 use crate::cluster::Now;
 use crate::verification::SpotChecks;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{AgentId, EventIndex, ShardId, TrustLevelRequested, TrustReason};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingWork {
-    pub confirmed: BTreeSet<AgentId>,
     pub forfeits: Vec<AgentId>,
     /// Agents that have failed a shard which then succeeded elsewhere, each with the event that showed the success and
     /// the reason to quarantine it.
@@ -28,11 +27,6 @@ pub(super) struct PendingWork {
 impl Trust {
     pub(crate) fn clear_pending_work(&mut self) {
         self.pending_work = PendingWork::default();
-    }
-
-    /// Returns the agents that have had a result confirmed independently, which may release some of their holdback.
-    pub(crate) fn confirmed(&self) -> &BTreeSet<AgentId> {
-        &self.pending_work.confirmed
     }
 
     /// Returns the agents that forfeit their holdback, in the order of their verdicts.

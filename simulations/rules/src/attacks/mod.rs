@@ -108,6 +108,8 @@ pub struct Outcome {
     /// Honest agents that ended up quarantined or removed.
     pub honest_distrusted: u64,
     pub bad_removed: u64,
+    /// The micro-credits that the providers of dishonest agents have earned and not forfeited.
+    pub bad_earnings: u128,
     pub failed_jobs: u64,
     /// Jobs that had not finished after 30 days.
     pub stalled_jobs: u64,
@@ -398,6 +400,10 @@ impl Simulation {
         self.outcome.honest_distrusted = distrusted.count() as u64;
         self.outcome.honest = honest.count() as u64;
         self.outcome.stalled_jobs = self.unfinished_jobs.len() as u64;
+        let bad = self.workers.iter().filter(|(_, worker)| !worker.kind.is_honest());
+        let bad_providers = BTreeSet::from_iter(bad.map(|(id, _)| self.hub.world.agents[*id].provider));
+        let earnings = bad_providers.into_iter().map(|provider| self.hub.world.ledger.earnings(provider));
+        self.outcome.bad_earnings = earnings.map(|earnings| earnings.earned - earnings.forfeited).sum();
         Outcome { rederived: self.hub.replay(), ..self.outcome }
     }
 }

@@ -106,6 +106,9 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
             json!({"anyOf": [{"pattern": "^[1-9][0-9]{0,18}$"}, {"format": "date-time"}, {"format": "date"}]})
         }
         ("limit", _) => numbers(1, page::LIMIT_MAX as u64),
+        ("by", "providers") => json!({"enum": ["agent", "day"]}),
+        ("by", "ledger") => json!({"enum": ["day", "user"]}),
+        ("from" | "to", _) if path.ends_with("/earnings") || path.ends_with("/spending") => json!({"format": "date"}),
         ("order", _) => json!({"enum": ["asc", "desc"]}),
         ("page_token", _) if path.ends_with("/values") => json!({"pattern": "^[0-9a-f]{48}$"}),
         ("page_token", _) if path.ends_with("/statements") => json!({"pattern": "^[0-9a-f]{64}$"}),

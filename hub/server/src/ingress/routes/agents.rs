@@ -17,7 +17,7 @@ use forge_api::requests::{
     self, ClearanceRequest, EnrolmentRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest,
 };
 use forge_event::{
-    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
+    AgentDrained, AgentId, AgentRetired, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
     TrustLevelRequested,
 };
 use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
@@ -191,6 +191,18 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     respond_with_agent(&request, agent, committed.replayed)
 }
 
+/// Retires an agent for good.
+///
+/// The agent is disconnected, and its key stops working. Its results stay valid, and its held earnings become payable on
+/// their dates. Until then, it can still be quarantined or lose a verdict, like any agent that is offline.
+#[utoipa::path(post, path = "/v1/agents/{id}/retire", operation_id = "retireAgent", tag = "agents",
+    params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["manage-agents"])))]
+pub async fn retire(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let committed = request.commit(&serde_json::Value::Null, AgentRetired { agent }).await?;
+    respond_with_agent(&request, agent, committed.replayed)
+}
+
 /// Responds with the agent's state after a change.
 fn respond_with_agent(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
     let (index, body) = request.hub().read(|world| {
@@ -236,7 +248,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Releases or refunds an agent's earnings that are under review.
 ///
-/// An agent's earnings from a project come under review when other agents outvote it there. The amount in `refund` goes
+/// An agent's earnings from a project come under review when it reports far more time for a task than others needed. The amount in `refund` goes
 /// back to the project, and the provider keeps the rest.
 #[utoipa::path(post, path = "/v1/agents/{id}/settle", operation_id = "settleReview", tag = "agents",
     params(("id" = String, Path)), request_body = SettlementRequest, responses((status = 200, body = Agent)),

@@ -8,6 +8,7 @@ pub(super) mod blob_download;
 mod blob_upload;
 mod blob_usage;
 mod blobs;
+mod books;
 mod cluster;
 mod convergence;
 pub(super) mod docs;
@@ -128,6 +129,8 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(users::show, users::change, users::remove))
         .routes(routes!(providers::create, providers::list))
         .routes(routes!(providers::show))
+        .routes(routes!(books::earnings))
+        .routes(routes!(books::held))
         .routes(routes!(receipts::of_provider))
         .routes(routes!(payouts::request))
         .routes(routes!(payouts::list))
@@ -142,6 +145,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(pools::poll))
         .routes(routes!(agents::drain))
         .routes(routes!(agents::undrain))
+        .routes(routes!(agents::retire))
         .routes(routes!(agents::quarantine))
         .routes(routes!(agents::release))
         .routes(routes!(agents::remove))
@@ -156,6 +160,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(blob_upload::put, blob_download::get, blobs::delete))
         .routes(routes!(blob_download::block_hashes))
         .routes(routes!(ledger::accounts))
+        .routes(routes!(books::spending))
         .routes(routes!(prices::show, prices::change))
         .routes(routes!(statements::statement))
         .routes(routes!(cluster::show))

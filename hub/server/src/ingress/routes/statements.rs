@@ -119,8 +119,11 @@ fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Accoun
     let missing = || Problem::not_found(format!("account {id}"));
     let account: Account = id.parse().map_err(|_| missing())?;
     if let Some(provider) = request.access.provider {
-        // A provider sees only its payable account. The entries of its `held` account would reveal jobs and spot
-        // checks.
+        if account == Account::ProviderHeld(provider) {
+            let detail = "the entries of a held account would reveal clients' jobs, so its provider cannot read them";
+            let fix = format!("read the provider's earnings instead, at /v1/providers/{provider}/earnings");
+            return Err(Problem::new(Code::Forbidden, detail).with_fix(fix).into());
+        }
         return if account == Account::ProviderPayable(provider) { Ok(account) } else { Err(missing().into()) };
     }
     let sees_all = request.may(Permission::ObserveCluster);
