@@ -1,5 +1,6 @@
 //! Integration tests against running hubs and agents. They mostly wait, so they share one binary.
 
+mod agent_vectors;
 mod attempts;
 mod cluster;
 mod determinism;

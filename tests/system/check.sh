@@ -11,7 +11,7 @@ export FORGE
 unset PYTHONDONTWRITEBYTECODE # The tests start hundreds of interpreters, and each would compile its imports again.
 cd "$here"
 
-files=(. ../harness/{proxy,pytest_fixtures,rest,software}.py)
+files=(. ../harness/{proxy,pytest_fixtures,rest,software}.py ../agents)
 "$python" -m ruff format --no-cache --config pyproject.toml --check "${files[@]}"
 "$python" -m ruff check --no-cache --config pyproject.toml "${files[@]}"
 # Each worker has its own hubs, and takes whole files, whose tests share more fixtures.
