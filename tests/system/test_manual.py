@@ -44,6 +44,7 @@ PROGRAMS = {
     "files.md": ["make"],
     "integrating.md": ["curl", "jq"],
     "jobs.md": ["curl"],
+    "provider.md": ["jq"],
     "rest.md": ["curl", "jq"],
     "reproducing.md": ["gdb"],
     "snakemake.md": ["snakemake"],
