@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 #[tokio::test]
 async fn job_stream_delivers_every_event_once_in_order_and_closes() {
     let mut cluster = LocalCluster::start().await;
-    let client = cluster.client();
+    let client = cluster.client().with_key(&cluster.key("default", &["jobs:read", "jobs:write"]).await);
     let job = Job::submit(&client, null_job(300, 0)).await;
     let path = format!("/v1/events?subject={}&until=terminal", job.id);
     let mut live = EventStream::open(&client, &path, None).await;
@@ -28,7 +28,9 @@ async fn job_stream_delivers_every_event_once_in_order_and_closes() {
         assert_eq!(event["index"].as_u64(), frame.id);
         let fields =
             Vec::from_iter(event.as_object().expect("an object").keys().filter(|name| !name.starts_with("user")));
-        assert_eq!(fields, ["index", "at", "type", "subject", "key", "data"], "the other fields are for auditors");
+        let expected =
+            ["index", "at", "type", "subject", "key", "data", "batch", "rules_version", "derived", "project"];
+        assert_eq!(fields, expected, "the other fields are for auditors");
     }
     // A stream opened later has the same events.
     let mut later = EventStream::open(&client, &path, None).await;

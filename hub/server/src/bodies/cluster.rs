@@ -1,12 +1,14 @@
 //! The cluster's settings, payouts and outages.
 
 use forge_api::ledger::{Payout, PayoutState};
+use forge_api::prices::Prices;
 use forge_api::retention::{Retention, show_period};
 use forge_api::scheduling::Scheduling;
 use forge_api::text;
 use forge_api::verification::{Setting, Settings};
-use forge_event::{TransferId, VerificationSetting};
+use forge_event::{PricesChanged, TransferId, VerificationSetting};
 use forge_projections::World;
+use forge_projections::adapter::Adapters;
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 
@@ -19,6 +21,11 @@ pub fn scheduling(world: &World) -> Scheduling {
 pub fn retention(world: &World) -> Retention {
     let period = world.tenants.cluster_retention().map(show_period);
     Retention { retire_after: text::show_duration(world.jobs.retire_after()), period }
+}
+
+/// Returns a price table, together with the period for which earnings are held.
+pub fn prices(world: &World, table: &PricesChanged, adapters: &dyn Adapters) -> Prices {
+    Prices::of(table, world.verification.setting(VerificationSetting::HoldingDays), adapters)
 }
 
 /// Lists each verification setting with its value, its default and its meaning.

@@ -17,7 +17,7 @@ mod verification;
 pub use agent::{
     agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, outvoted_in, provider,
 };
-pub use cluster::{outages, payout, retention, scheduling, verification_settings};
+pub use cluster::{outages, payout, prices, retention, scheduling, verification_settings};
 pub use cluster_summary::cluster_summary;
 pub use explanation::{assignment, explanation, holders};
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};

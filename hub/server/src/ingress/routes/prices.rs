@@ -1,20 +1,16 @@
 //! The cluster's price table.
 
+use crate::bodies;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
 use forge_api::Problem;
 use forge_api::prices::{self, Prices, PricesRequest};
-use forge_event::{PricesChanged, VerificationSetting};
+use forge_event::PricesChanged;
 use forge_projections::World;
-use forge_projections::adapter::Adapters;
 
 fn table(world: &World) -> Result<&PricesChanged, Problem> {
     world.ledger.prices().ok_or_else(|| Problem::not_found("the price table"))
-}
-
-fn describe(world: &World, adapters: &dyn Adapters) -> Result<Prices, Problem> {
-    Ok(Prices::of(table(world)?, world.verification.setting(VerificationSetting::HoldingDays), adapters))
 }
 
 /// Returns the prices for new jobs.
@@ -24,7 +20,7 @@ fn describe(world: &World, adapters: &dyn Adapters) -> Result<Prices, Problem> {
 #[utoipa::path(get, path = "/v1/prices", operation_id = "getPrices", tag = "ledger",
     responses((status = 200, body = Prices)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    request.respond(|world| describe(world, request.hub().adapters())).await
+    request.respond(|world| Ok(bodies::prices(world, table(world)?, request.hub().adapters()))).await
 }
 
 /// Sets the price of some kinds, or of all.
@@ -41,6 +37,6 @@ pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
         Some(changed) => request.commit(&body, changed).await?.replayed,
         None => request.earlier_commit(&body)?.is_some(),
     };
-    let prices = view.respond(|world| describe(world, adapters))?;
+    let prices = view.respond(|world| Ok(bodies::prices(world, table(world)?, adapters)))?;
     Ok(response::mark_replayed(prices, replayed))
 }
