@@ -60,10 +60,12 @@ READS = """
 /v1/jobs/{AGE[job]}?at={AGE[index]}
 /v1/jobs/{AGE[simulation]}/convergence
 /v1/jobs/{AGE[job]}/archive
+/v1/jobs/{AGE[job]}/changes
 /v1/jobs/{AGE[job]}/disputes
 /v1/jobs/{AGE[job]}/explain
 /v1/jobs/{AGE[job]}/inputs
 /v1/jobs/{AGE[job]}/inputs/in
+/v1/jobs/{AGE[job]}/receipt
 /v1/jobs/{AGE[job]}/result
 /v1/jobs/{AGE[job]}/shards
 /v1/jobs/{AGE[simulation]}/shards
@@ -80,6 +82,8 @@ READS = """
 /v1/keys
 /v1/keys/{key}
 /v1/ledger/accounts
+/v1/ledger/spending?by=day
+/v1/ledger/spending?by=user
 /v1/ledger/statements?limit=50&account=job:{recent[job]}:escrow
 /v1/ledger/statements?limit=50
 /v1/ledger/statements?limit=50&to={recent[time]}
@@ -96,6 +100,9 @@ READS = """
 /v1/projects/{project}/retention
 /v1/providers
 /v1/providers/{provider}
+/v1/providers/{provider}/earnings
+/v1/providers/{provider}/held
+/v1/providers/{provider}/receipt
 /v1/shards/{AGE[job]}.0
 /v1/shards/{AGE[simulation]}.0
 /v1/shards/{AGE[job]}.0/explain

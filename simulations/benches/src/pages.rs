@@ -72,6 +72,7 @@ pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
     let first_page = browser.times("/").await?;
     let first_page_bytes = browser.first_visit_bytes().await?;
     let jobs_page = browser.times("/jobs").await?;
+    let statements = statements(&cluster.client, &browser).await?;
     let list = list(&cluster.client).await?;
     let past = past(&cluster, &jobs, options.queries).await?;
     let dashboards_cpus = dashboards(&cluster, &browser, options.dashboards).await?;
@@ -86,6 +87,7 @@ pub async fn run(options: &Pages, dir: &Path) -> Result<Value> {
         "first_page_bytes": first_page_bytes,
         "jobs_page_ms": ms(&jobs_page, 0.5),
         "jobs_page_ms_max": ms(&jobs_page, 1.0),
+        "statements": statements,
         "list_of_10000_ms": rounded(list.as_secs_f64() * 1000.0),
         "past": past,
         "dashboards": options.dashboards,
@@ -112,6 +114,18 @@ async fn run_jobs(cluster: &BenchCluster, count: usize) -> Result<Vec<u64>> {
     let mut indices: Vec<u64> = ids.iter().filter_map(|id| id.trim_start_matches('j').parse().ok()).collect();
     indices.sort_unstable();
     Ok(indices)
+}
+
+/// Measures the first page of a provider's statement, and of each view of a project's spending.
+async fn statements(client: &Client, browser: &Browser) -> Result<Value> {
+    let providers: Value = client.get("/v1/providers").await?;
+    let provider = providers["data"][0]["id"].as_str().context("the hub has no provider")?;
+    Ok(json!({
+        "provider_ms": ms(&browser.times(&format!("/providers/{provider}")).await?, 0.5),
+        "ledger_by_day_ms": ms(&browser.times("/ledger?by=day").await?, 0.5),
+        "ledger_by_user_ms": ms(&browser.times("/ledger?by=user").await?, 0.5),
+        "ledger_by_job_ms": ms(&browser.times("/ledger?by=job").await?, 0.5),
+    }))
 }
 
 /// Measures how long it takes to list 10,000 jobs.
