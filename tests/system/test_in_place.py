@@ -33,7 +33,7 @@ def colleague(cluster, name="ben", options=""):
     return variables
 
 
-def test_task_has_the_folder_and_the_environment_but_the_agents_resources(lab):
+def test_task_has_the_folder_and_the_environment_but_the_agents_gpus(lab):
     script = "greet; echo $RATE $OMP_NUM_THREADS $PWD [$SLURM_NTASKS$FORGE_AGENT_TOKEN$CUDA_VISIBLE_DEVICES] > ../out"
     said = lab.sh(f"""
         mkdir study; ln -s study link; cd link; umask 027
@@ -41,8 +41,19 @@ def test_task_has_the_folder_and_the_environment_but_the_agents_resources(lab):
         export RATE=0.5 OMP_NUM_THREADS=64 SLURM_NTASKS=9 FORGE_AGENT_TOKEN=fa_x CUDA_VISIBLE_DEVICES=3
         forge run --in-place -- bash -c '{script}' 2>&1""")
     assert said == "hello {x}\n"
-    assert Path("out").read_text() == f"0.5 1 {Path.cwd()}/link []\n"
+    assert Path("out").read_text() == f"0.5 64 {Path.cwd()}/link []\n"
     assert Path("out").stat().st_mode & 0o777 == 0o640
+
+
+@pytest.mark.parametrize(
+    ("exported", "expected"),
+    [("", "1 - 1 1"), ("OMP_NUM_THREADS=3", "3 - 1 1"), ("OPENBLAS_NUM_THREADS=5 JULIA_NUM_THREADS=7", "1 5 7 1")],
+)
+def test_exported_thread_counts_are_kept_and_others_are_the_reserved_cpus(lab, exported, expected):
+    """OpenBLAS follows `OMP_NUM_THREADS` only if its own variable is not set."""
+    Path("counts.sh").write_text("echo $OMP_NUM_THREADS ${OPENBLAS_NUM_THREADS:--} $JULIA_NUM_THREADS $FORGE_CPUS")
+    unset = "unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS JULIA_NUM_THREADS"
+    assert lab.sh(f"{unset}; {exported} forge run --in-place -- sh counts.sh 2>&1") == f"{expected}\n"
 
 
 def test_sweep_is_reused_like_one_on_a_volume_and_can_be_retried(lab):

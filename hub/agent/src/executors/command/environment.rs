@@ -33,6 +33,9 @@ const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARAL
     JULIA_NUM_THREADS LOKY_MAX_CPU_COUNT MC_CORES MKL_NUM_THREADS NUMBA_NUM_THREADS NUMEXPR_NUM_THREADS \
     OMP_NUM_THREADS OPENBLAS_NUM_THREADS POLARS_MAX_THREADS PYTHON_CPU_COUNT RAYON_NUM_THREADS \
     R_DATATABLE_NUM_THREADS TF_NUM_INTRAOP_THREADS TOKIO_WORKER_THREADS VECLIB_MAXIMUM_THREADS";
+/// The thread counts whose libraries follow `OMP_NUM_THREADS` if they are not set.
+const OPENMP_FOLLOWERS: [&str; 4] =
+    ["BLIS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "OPENBLAS_NUM_THREADS"];
 /// The part of a task's memory that a garbage-collected heap may take. The rest is for code, stacks and buffers.
 const HEAP_PERCENT: u64 = 75;
 /// The maximum length of a `#!` line that Linux reads.
@@ -151,6 +154,11 @@ impl Environment {
     ) -> ProcessSpec {
         let mut variables =
             BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cpus.to_string())));
+        if let Some(submitter) = &provided.submitter {
+            // As under Slurm, the user's own thread counts apply. Setting a follower would override `OMP_NUM_THREADS`.
+            let is_exported = |name: &str| submitter.variables.iter().any(|(exported, _)| exported == name);
+            variables.retain(|name, _| !is_exported(name) && !OPENMP_FOLLOWERS.contains(&name.as_str()));
+        }
         variables.extend(gpus::share_variables(reserved));
         let is_host = workspace.isolation() == Isolation::Host;
         if let Some(submitter) = &provided.submitter {
