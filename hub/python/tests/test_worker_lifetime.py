@@ -15,6 +15,7 @@ import pytest
 from cluster import wait_until
 from proxy import Proxy
 
+import forge_hub
 from forge_hub import Client, InvalidRequestError, LocalClient
 from forge_hub.transport import _transport
 
@@ -167,3 +168,15 @@ def test_clash_with_a_file_of_the_user_is_not_repeated(host: Client, tmp_path: P
         assert type(pool.submit(os.mkdir, "out").exception()) is FileExistsError
         assert pool.submit(os.getpid).result() == worker
     assert (tmp_path / "out").is_dir()
+
+
+def test_clients_that_share_a_cpu_keep_their_workers() -> None:
+    with forge_hub.local(cpus=1, isolate=True) as hub, Client(hub.url, hub.key) as other:
+        runners = [client.options(packages=False, memory="200M") for client in (hub, other)]
+
+        def count_calls() -> int:
+            os.environ["CALLS"] = os.environ.get("CALLS", "") + "."
+            return len(os.environ["CALLS"])
+
+        counts = [runner.submit(count_calls).result() for _ in range(3) for runner in runners]
+    assert counts == [1, 1, 2, 2, 3, 3]

@@ -39,6 +39,11 @@ impl<T: Send + 'static> Idle<T> {
         lock(&self.state).entries.extract_if(.., |(_, value)| matches(value)).next().map(|(_, value)| value)
     }
 
+    /// Returns how many values match.
+    pub fn count(&self, matches: impl Fn(&T) -> bool) -> usize {
+        lock(&self.state).entries.iter().filter(|(_, value)| matches(value)).count()
+    }
+
     /// Keeps a value, and drops the oldest one if there are too many.
     pub fn put(self: &Arc<Self>, value: T) {
         let mut state = lock(&self.state);

@@ -22,7 +22,9 @@ use forge_event::{Digest, EventIndex, FailureCode, KeyId, ProjectId};
 use forge_kernels::host::Stop;
 use forge_tasks::command::TaskOptions;
 use forge_tasks::command::software::{ARCHITECTURE, Format};
+use forge_tasks::python::PACKAGES_MAX;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -80,6 +82,11 @@ impl Recipe {
         tools == wanted_tools && has_all && (is_same_venv || packages.len() == wanted_packages.len())
     }
 
+    /// Like [`Recipe::serves`], but only for a recipe with further packages.
+    fn is_superset_of(&self, other: &Recipe) -> bool {
+        self.serves(other) && !other.serves(self)
+    }
+
     fn is_home_cache(&self) -> bool {
         matches!(self, Recipe::HomeCache { .. })
     }
@@ -123,6 +130,27 @@ impl Cache {
         Some(Err(failure.error.clone()))
     }
 
+    /// See [`Environments::packages_to_install`].
+    fn packages_to_install(&self, project: ProjectId, tools: Digest, wanted: &[String], venv: Digest) -> Vec<String> {
+        let mut all = BTreeSet::from_iter(wanted);
+        for ((owner, recipe), _) in &self.environments {
+            if let Recipe::Wheels { tools: built_with, packages, venv: built_for } = recipe
+                && (*owner, *built_with, *built_for) == (project, tools, Some(venv))
+            {
+                if wanted.iter().all(|package| packages.contains(package)) {
+                    return packages.clone();
+                }
+                all.extend(packages);
+            }
+        }
+        if all.len() > PACKAGES_MAX { wanted.to_vec() } else { all.into_iter().cloned().collect() }
+    }
+
+    /// Returns whether another environment can stand in for this one, because it has the same packages and more.
+    fn is_superseded(&self, (project, recipe): &Key) -> bool {
+        self.environments.iter().any(|((owner, other), _)| owner == project && other.is_superset_of(recipe))
+    }
+
     /// Registers a build and returns `true`, unless it is under way already or has to wait for others.
     ///
     /// A project can always run one build, so that no other project can block it.
@@ -157,14 +185,14 @@ impl Cache {
         }
     }
 
-    /// Removes and returns the unused environments that have expired or do not fit.
+    /// Removes and returns the unused environments that have expired, are superseded or do not fit.
     fn evict(&mut self, bytes_max: u64) -> Vec<Arc<Installed>> {
         let is_unused = |installed: &Arc<Installed>| Arc::strong_count(installed) == 1;
         let expired =
             self.environments.extract_if(.., |(_, installed)| is_unused(installed) && installed.has_expired());
         let mut evicted = Vec::from_iter(expired.map(|(_, installed)| installed));
-        while let Some(index) = self.environments.iter().position(|((_, recipe), installed)| {
-            is_unused(installed) && (self.has_too_many(recipe) || self.bytes() > bytes_max)
+        while let Some(index) = self.environments.iter().position(|(key @ (_, recipe), installed)| {
+            is_unused(installed) && (self.is_superseded(key) || self.has_too_many(recipe) || self.bytes() > bytes_max)
         }) {
             let (_, installed) = self.environments.remove(index);
             evicted.push(installed);
@@ -253,6 +281,21 @@ impl Environments {
         for installed in evicted {
             installed.discard();
         }
+    }
+
+    /// Returns the packages for an environment that has the `wanted` ones of a client's virtual environment.
+    ///
+    /// Each script pins only the packages that it imports, so a day's scripts ask for dozens of different subsets of one
+    /// `venv`. Instead of building each subset, the agent adds what it has already installed from that `venv`. The
+    /// result then serves all of the earlier scripts too, and replaces their environment.
+    pub(super) fn packages_to_install(
+        &self,
+        project: ProjectId,
+        tools: Digest,
+        wanted: &[String],
+        venv: Digest,
+    ) -> Vec<String> {
+        self.cache().packages_to_install(project, tools, wanted, venv)
     }
 
     /// Drops a damaged environment from the cache, so that it is built again.

@@ -26,6 +26,9 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const MEASURE_DEADLINE: Duration = Duration::from_secs(5);
 /// A process is replaced after this many calls, because the C library never frees the values of `FORGE_SEED`.
 const CALLS_MAX: u32 = 200_000;
+/// How many clients can each have an idle process for every CPU. Clients that share an agent take turns on its CPUs, so
+/// with only one process for each CPU, they would keep replacing each other's.
+const WARM_CLIENTS_MAX: usize = 4;
 
 /// What a process was started for.
 #[derive(Clone, Debug)]
@@ -59,6 +62,11 @@ impl WorkerKey {
             && self.spec.worker_group.as_ref() == Some(&group.name)
     }
 
+    /// Whether both keys are for the same script or executor.
+    fn has_same_client(&self, other: &WorkerKey) -> bool {
+        self.submitter == other.submitter && self.spec.worker_group == other.spec.worker_group
+    }
+
     /// Whether a process that was started for one of these can serve the other, once it has its files.
     fn matches(&self, other: &WorkerKey) -> bool {
         let owner = |key: &WorkerKey| (key.placement.incarnation, key.placement.project, key.submitter, key.reserved);
@@ -81,15 +89,19 @@ impl WorkerKey {
 
 /// The processes that wait for another batch.
 #[derive(Debug)]
-pub struct Warm(Arc<Idle<(WorkerKey, Process)>>);
+pub struct Warm {
+    idle: Arc<Idle<(WorkerKey, Process)>>,
+    cpus: usize,
+}
 
 impl Warm {
-    /// Returns a pool that keeps up to `count_max` idle Python workers.
-    pub fn new(count_max: usize) -> Warm {
-        Warm(Idle::new(count_max, |(_, process), idle| {
+    /// Returns the pool of an agent with this many CPUs.
+    pub fn new(cpus: usize) -> Warm {
+        let idle = Idle::new(cpus * WARM_CLIENTS_MAX, |(_, process): &mut (WorkerKey, Process), idle| {
             let stays = may_stay(process, idle);
             retire_unless(stays, process)
-        }))
+        });
+        Warm { idle, cpus }
     }
 
     /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
@@ -109,7 +121,7 @@ impl Warm {
             idle_key.matches(key) && !process.has_foreign_changes(id) && fits(idle_key, process)
         };
         loop {
-            let (_, mut process) = self.0.take(is_suitable)?;
+            let (_, mut process) = self.idle.take(is_suitable)?;
 
             // A thread of an earlier job may have written a file after that job's last call.
             let is_new_job = process.job.is_some_and(|(last, _)| last != id);
@@ -129,17 +141,29 @@ impl Warm {
         }
     }
 
-    /// Keeps a process that has finished its batch.
+    /// Keeps a process that has finished its batch. If its client then has more than one for each CPU, the oldest ends.
     pub fn put(&self, key: WorkerKey, process: Process) {
-        if process.calls < key.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
-            self.0.put((key, process));
+        if process.calls >= key.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
+            return;
+        }
+        let newest = key.clone();
+        self.idle.put((key, process));
+        if self.idle.count(|(key, _)| key.has_same_client(&newest)) > self.cpus {
+            let mut count = 0;
+            self.idle.retain(|(key, process), _| {
+                if !key.has_same_client(&newest) {
+                    return true;
+                }
+                count += 1;
+                retire_unless(count <= self.cpus, process)
+            });
         }
     }
 
     /// Retires idle processes to make room for a shard. Keeps the newest that together fit in the `room` that the shard
     /// leaves, and that are not on its GPUs. An idle process needs no CPUs.
     pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
-        self.0.retain(|(key, process), _| {
+        self.idle.retain(|(key, process), _| {
             let held = Resources { cpus: 0, ..key.reserved };
             let fits = room.covers(held) && !key.placement.gpus.overlaps(gpus);
             if fits {
@@ -151,7 +175,7 @@ impl Warm {
 
     /// Ends the processes of one group, or of all, and waits until they have exited.
     pub fn retire(&self, group: Option<&WorkerGroup>) {
-        self.0.retain(|(key, process), _| {
+        self.idle.retain(|(key, process), _| {
             let stays = group.is_some_and(|group| !key.belongs_to(group));
             retire_unless(stays, process)
         });

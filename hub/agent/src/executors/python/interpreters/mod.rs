@@ -129,10 +129,13 @@ impl Interpreters {
             .pythons
             .uv(&pythons)
             .ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
-        let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
+        let mut packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
 
         // A change to the interpreter, to uv's settings or to a wheel gives another cache key, and so a new environment.
         let tools = Digest::of(&encode(&(&python.version, &python.executable, python.stamp, Settings::read(), wheels)));
+        if let Some(venv) = venv {
+            packages = self.environments.packages_to_install(project, tools, &packages, venv);
+        }
         let key = (project, Recipe::Wheels { tools, packages: packages.clone(), venv });
         let installed = self.environments.get(key, host, |builder, host| {
             environment::build(builder, &uv, project, python, &packages, wheels, host)

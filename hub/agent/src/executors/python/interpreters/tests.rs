@@ -307,3 +307,22 @@ fn upgraded_interpreter_gets_a_new_environment() {
     assert!(!before.is_intact());
     assert_ne!(agent.prefix("numpy"), prefix(&before));
 }
+
+#[test]
+fn scripts_of_one_virtual_environment_come_to_share_one_build() {
+    let agent = Agent::new();
+    let get = |packages: &str, venv: &str| {
+        let packages = Vec::from_iter(packages.split(' ').map(String::from));
+        let venv = Some(Digest::of(venv.as_bytes()));
+        let interpreter = agent.interpreters.get(ProjectId(1), Some("3.11"), Some(&packages), &[], venv, &mut Bare);
+        prefix(&interpreter.expect("an environment"))
+    };
+    let first = get("a b", "mine");
+    let shared = get("a c", "mine");
+    for packages in ["b c", "a b", "c", "a b c"] {
+        assert_eq!(get(packages, "mine"), shared, "{packages}");
+    }
+    assert!(!first.exists(), "the smaller environment has been deleted");
+    assert_ne!(get("b c", "yours"), shared);
+    assert_eq!(agent.installs(), "b c c", "the last package of each build");
+}
