@@ -25,7 +25,7 @@ const option = await run({
 });
 const result = unwrap(await forge.GET("/v1/jobs/{id}/result", { params: { path: { id: option } } }));
 // It also selects the type of the result.
-if (result.kind === "monte_carlo") console.log(`price: ${result.mean.value} ± ${result.stderr?.value}`);
+if (result.kind === "monte_carlo") console.log(`price: ${result.mean.value} ± ${result.stderr?.value} (SE)`);
 
 const doses = await upload(forge, new Blob(["sample,dose\na,1\nb,2\nc,4\n"]));
 const command = await run({

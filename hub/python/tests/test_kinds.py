@@ -28,7 +28,23 @@ def test_option_price_matches_black_scholes(hub: forge_hub.Client) -> None:
     d1 = (math.log(100 / 105) + 0.03 + 0.02) / 0.2
     exact = 100 * NormalDist().cdf(d1) - 105 * math.exp(-0.03) * NormalDist().cdf(d1 - 0.2)
     assert price.stderr and abs(float(price) - exact) < 4 * price.stderr
-    assert f"{price} {price:.1f}" == f"{price.mean:.3f} ± {price.stderr:.3f} {price.mean:.1f}"
+    assert f"{price} {price:.1f}" == f"price {price.mean:.3f} ± {price.stderr:.3f} (standard error) {price.mean:.1f}"
+
+
+def test_value_at_risk_and_bootstrap_lead_with_their_answers(hub: forge_hub.Client) -> None:
+    job = hub.kinds.monte_carlo("portfolio_var", weights=[1], covariance=[[1e-4]], samples=1e5)
+    risk = job.result()
+    assert risk.value_at_risk[0.99] == pytest.approx(NormalDist(0, 0.01).inv_cdf(0.99), rel=0.02)
+    assert re.fullmatch(r"99% VaR 0\.023\d+ \(95% CI .*\); 99% ES 0\.026\d+ ± .* \(standard error\)", str(risk))
+    assert job.status()["result"]["value"] == risk.value_at_risk[0.99]
+
+    data = np.random.default_rng(0).normal(5, 2, 400)
+    job = hub.kinds.monte_carlo("bootstrap", column=data)
+    mean = hub.job(job.id).result()
+    assert mean.bootstrap_stderr == pytest.approx(data.std() / 20, rel=0.03)
+    assert re.fullmatch(r"estimate 4\.9\d+ ± 0\.(10|09\d) \(bootstrap standard error\); 95% CI 4.* to 5.*", str(mean))
+    assert job.status()["result"]["standard_error"] == pytest.approx(mean.bootstrap_stderr)
+    assert (risk.bootstrap_stderr, mean.value_at_risk) == (None, {})
 
 
 def test_misspelt_field_is_corrected(hub: forge_hub.Client) -> None:

@@ -88,7 +88,7 @@ pub fn descriptions() -> Vec<fields::Kind> {
 /// # Examples
 /// ```
 /// let format = forge_adapters::result_format("null").expect("a built-in kind");
-/// let summary = (format.summary)(br#"{"kind":"null","format":1,"shards":1000}"#)?;
+/// let summary = (format.summary)(br#"{"kind":"null","format":1,"shards":1000}"#, br#"{"shards":1000}"#)?;
 /// assert_eq!(summary.to_string(), "1,000 shards");
 /// # Ok::<(), serde_json::Error>(())
 /// ```

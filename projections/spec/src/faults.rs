@@ -8,7 +8,7 @@ use forge_event::FailureCode;
 
 /// Where to go from a model that no built-in kind can express.
 pub const OWN_MODEL_FIX: &str =
-    "run a model of your own as a Python function or a program; see hub/docs/guides/monte-carlo.md";
+    "run a model of your own as a Python function or a program; see hub/docs/guides/own-model.md";
 
 /// Maximum length of client input quoted in a message.
 const EXCERPT_CHARS_MAX: usize = 40;

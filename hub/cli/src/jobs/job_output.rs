@@ -93,7 +93,7 @@ const DETAILS: &[Column<View>] = &[
     with_symbol(field!("state", job.state)),
     column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
     column("inputs sent", |view| join(view.job.progress.fetching, "", |fetching| fetching.to_string())),
-    column("result", |view| join(view.result(), "", summary)),
+    column("result", |view| join(view.result(), "", |result| result.summary.clone().unwrap_or_default())),
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
     column("checkpoints", |view| view.diagnosis.checkpoints.join("\n")),
@@ -361,11 +361,6 @@ fn metadata(view: &View) -> String {
     // The grid is only useful for drawing maps.
     let fields = view.job.metadata.iter().flatten().filter(|(name, _)| *name != "grid");
     join(fields, " ", |(name, value)| format!("{name}={}", text(value)))
-}
-
-fn summary(result: &JobResult) -> String {
-    let note = if result.standard_error.is_some() { " (standard error)" } else { "" };
-    join(&result.summary, "", |summary| format!("{summary}{note}"))
 }
 
 fn error(job: &Job) -> String {

@@ -28,7 +28,7 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
     let band =
         |point: &Estimate| [point.samples as f64, point.value - Z_95 * point.error, point.value + Z_95 * point.error];
     let series = Series {
-        name: "Estimate, with 95% CI".into(),
+        name: "Mean of the samples, with 95% CI".into(),
         points: estimates.iter().map(|point| [point.samples as f64, point.value]).collect(),
         band: estimates.iter().map(band).collect(),
     };
@@ -36,7 +36,7 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
     // of the curve would look flat.
     let half_range =
         estimates[1..].iter().map(|point| (point.value - last.value).abs() + Z_95 * point.error).fold(0.0, f64::max);
-    let so_far = format!("{} after {} samples", estimate(last.value, last.error), grouped(last.samples));
+    let so_far = format!("Mean {} (SE) after {} samples", estimate(last.value, last.error), grouped(last.samples));
     let chart = Chart {
         x_label: "Samples".into(),
         is_x_log: true,
@@ -45,9 +45,8 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
         notes: if job.result.is_none() { vec![so_far] } else { Vec::new() },
         ..Chart::default()
     };
-    let rows = estimates
-        .iter()
-        .map(|point| vec![grouped(point.samples), estimate(point.value, Z_95 * point.error).to_string()]);
-    let table = Table { columns: vec!["Samples", "95% CI"], rows: rows.collect(), bars: Vec::new() };
+    let rows =
+        estimates.iter().map(|point| vec![grouped(point.samples), estimate(point.value, point.error).to_string()]);
+    let table = Table { columns: vec!["Samples", "Mean ± SE"], rows: rows.collect(), bars: Vec::new() };
     Ok(Some(charts::chart("Convergence", &chart, &table, false)))
 }

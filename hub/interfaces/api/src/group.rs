@@ -187,7 +187,7 @@ pub struct GroupRow {
     #[schema(example = json!({"mean": 13.3465, "stderr": 0.0016}))]
     pub results: BTreeMap<String, f64>,
     /// The result in one line.
-    #[schema(example = "13.3465 ± 0.0016")]
+    #[schema(example = "13.3465 ± 0.0016 (SE)")]
     pub summary: Option<String>,
     /// Whether the result contains unchecked results from an agent that was later proven wrong.
     pub recalled: bool,

@@ -120,13 +120,14 @@ pub struct JobResult {
     pub digest: String,
     /// Short human-readable summary. Absent if the result has no headline figure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(example = "10.4506 ± 0.0013")]
+    #[schema(example = "10.4506 ± 0.0013 (SE)")]
     pub summary: Option<String>,
-    /// The headline figure, such as the mean or the average annual loss. Absent if there is none.
+    /// The headline figure, such as a price, a value at risk or an average annual loss. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 10.450583572185565)]
     pub value: Option<f64>,
-    /// Standard error of `value`.
+    /// Standard error of `value`. For a bootstrap, it is that of the statistic, and not of the simulation. A value at
+    /// risk has a confidence interval instead, which is in the result document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 0.0013127)]
     pub standard_error: Option<f64>,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 import os
 import re
@@ -50,6 +51,10 @@ class BuiltinJob(Job[T]):
 
     def _read(self) -> T:
         result = _results.DECODERS[self.kind](self._core.transport, self._document(is_labelled=self._label is not None))
+        if isinstance(result, _results.Estimate):
+            # The document does not say what its samples are.
+            request = self._core.status.get("request") or self._core.fetch_status()["request"]
+            result = dataclasses.replace(result, model=request["spec"]["model"])
         return cast(T, self._label(result) if self._label else result)
 
     def _save(self, folder: Path) -> None:

@@ -22,6 +22,14 @@ Document = dict[str, Any]
 
 #: The extensions that suit a container besides its own name. WebM is a subset of Matroska.
 _OTHER_EXTENSIONS = {"mp4": "m4v", "webm": "mkv"}
+#: What the mean of each Monte Carlo model estimates.
+_QUANTITIES = {
+    **dict.fromkeys(("european", "asian", "barrier", "heston"), "price"),
+    "pi": "estimate of π",
+    "integral": "integral",
+    "expr": "expected value",
+    "portfolio_var": "mean return",
+}
 
 
 def exact(value: Any) -> Any:
@@ -51,13 +59,19 @@ class Histogram:
 
 @dataclass(frozen=True, repr=False)
 class Estimate:
-    """The result of `Kinds.monte_carlo`. It prints as ``7.1291 ± 0.0013``, and ``float()`` returns the mean.
+    """The result of `Kinds.monte_carlo`. It prints the quantity that its model is for.
+
+    That is `mean` and `stderr` for prices, integrals and expected values, `value_at_risk` for ``portfolio_var``, and
+    `mean` and `bootstrap_stderr` for ``bootstrap``. For every model, ``float()`` returns the mean.
 
     Attributes
     ----------
     mean : float
-    stderr, variance : float or None
-        The standard error of the mean, and the sample variance if it was among the `outputs`.
+        The mean of the samples.
+    stderr : float or None
+        The standard error of `mean`. It is the error of the simulation, which more `samples` reduce.
+    variance : float or None
+        The sample variance, if it was among the `outputs`.
     variance_stderr : float or None
     samples : int
     quantiles, expected_shortfall : dict of float to float
@@ -72,6 +86,8 @@ class Estimate:
         The labels of a portfolio's assets, in the order in which they were submitted.
     attrs : dict
         The names and attributes of the arguments, under keys such as ``weights_name``.
+    model : str
+        The model that was sampled, such as ``european``.
     """
 
     mean: float
@@ -87,6 +103,19 @@ class Estimate:
     variance_stderr: float | None = None
     quantile_intervals: dict[float, tuple[float, float]] = field(default_factory=dict)
     expected_shortfall_stderr: dict[float, float] = field(default_factory=dict)
+    model: str = ""
+
+    @property
+    def value_at_risk(self) -> dict[float, float]:
+        """For ``portfolio_var``, the loss at each confidence level, such as 0.99. It is the negated 0.01 quantile."""
+        return {round(1 - q, 12): -self.quantiles[q] for q in self._loss_probabilities()}
+
+    @property
+    def bootstrap_stderr(self) -> float | None:
+        """For ``bootstrap``, the standard error of the statistic, which is the standard deviation of its resamples."""
+        if self.model != "bootstrap" or self.stderr is None:
+            return None
+        return self.stderr * math.sqrt(self.samples)
 
     def __float__(self) -> float:
         return self.mean
@@ -95,16 +124,39 @@ class Estimate:
         return format(self.mean, spec) if spec else repr(self)
 
     def __repr__(self) -> str:
-        return _display.estimate(self.mean, self.stderr)
+        return "; ".join(f"{label} {value}" for label, value in self._headline().items())
+
+    def _loss_probabilities(self) -> list[float]:
+        """Return the probabilities of a portfolio's quantiles that are losses, the rarest first."""
+        return sorted(q for q in self.quantiles if q < 0.5) if self.model == "portfolio_var" else []
+
+    def _headline(self) -> dict[str, str]:
+        """Return the quantities that the model is for, by their labels."""
+        if probabilities := self._loss_probabilities():
+            q = probabilities[0]
+            low, high = self.quantile_intervals.get(q, (self.quantiles[q],) * 2)
+            level = f"{100 - 100 * q:g}%"
+            return {
+                f"{level} VaR": _display.interval(-self.quantiles[q], -high, -low),
+                f"{level} ES": _with_error(-self.expected_shortfall[q], self.expected_shortfall_stderr.get(q)),
+            }
+        if self.model == "bootstrap":
+            headline = {"estimate": _with_error(self.mean, self.bootstrap_stderr, "bootstrap standard error")}
+            if {0.025, 0.975} <= self.quantiles.keys():
+                ends = (_rounded(self.quantiles[q], self.bootstrap_stderr or 0) for q in (0.025, 0.975))
+                headline["95% CI"] = " to ".join(ends)
+            return headline
+        return {_QUANTITIES.get(self.model, "mean"): _with_error(self.mean, self.stderr)}
 
     def _repr_html_(self) -> str:
-        variance = None if self.variance is None else _display.estimate(self.variance, self.variance_stderr)
-        facts = {"Mean ± standard error": repr(self), "Samples": f"{self.samples:,}", "Variance": variance}
+        variance = None if self.variance is None else _with_error(self.variance, self.variance_stderr)
+        headline = {label[0].upper() + label[1:]: value for label, value in self._headline().items()}
+        facts = headline | {"Samples": f"{self.samples:,}", "Variance": variance}
         rows = [
             {
                 "Quantile": f"p{100 * q:g}",
                 "Value": _display.interval(value, *self.quantile_intervals.get(q, (value, value))),
-                "Expected shortfall": _display.estimate(
+                "Expected shortfall ± SE": _display.estimate(
                     self.expected_shortfall[q], self.expected_shortfall_stderr.get(q)
                 ),
             }
@@ -144,11 +196,11 @@ class Losses:
     groups: pandas.DataFrame | None = None
 
     def __repr__(self) -> str:
-        aal = _display.estimate(self.aal, self.aal_stderr)
+        aal = _with_error(self.aal, self.aal_stderr)
         return f"AAL {aal} from {len(self.elt):,} events\n{self._rounded_curves().to_string()}"
 
     def _repr_html_(self) -> str:
-        facts = {"AAL": _display.estimate(self.aal, self.aal_stderr), "Events": f"{len(self.elt):,}"}
+        facts = {"AAL": _with_error(self.aal, self.aal_stderr), "Events": f"{len(self.elt):,}"}
         return _display.card("Modelled losses", facts, self._rounded_curves().to_html())
 
     def _rounded_curves(self) -> pandas.DataFrame:
@@ -164,6 +216,12 @@ class Losses:
         if "tvar" in self.curves:
             columns["TVaR ± SE"] = [_tail(each["loss"], each["stderr"]) for each in self.document["tvar"]]
         return pandas.DataFrame(columns, index=self.curves.index)
+
+
+def _with_error(value: float, error: float | None, meaning: str = "standard error") -> str:
+    """Return a value with its error, if it has one, and say what that error is."""
+    text = _display.estimate(value, error)
+    return f"{text} ({meaning})" if "±" in text else text
 
 
 def _rounded(value: float, uncertainty: float) -> str:

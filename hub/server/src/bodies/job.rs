@@ -16,6 +16,7 @@ use forge_projections::jobs::Job as JobRecord;
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 use forge_spec::fields::duration;
+use forge_spec::results::report::Summary;
 use serde_json::{Map, Value};
 use std::borrow::Cow;
 
@@ -290,7 +291,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     // Summarize the document if the state holds it. Otherwise, use the summary that was stored with the result.
     let summary = if let Some(format) = forge_adapters::result_format(&job.submitted.kind)
         && let Some(document) = result.document.as_deref()
-        && let Ok(summary) = (format.summary)(document)
+        && let Ok(summary) = (format.summary)(document, &job.submitted.spec)
     {
         Some(summary)
     } else {
@@ -298,7 +299,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     };
     Some(JobResult {
         digest: result.digest.to_string(),
-        summary: summary.as_ref().map(ToString::to_string),
+        summary: summary.as_ref().map(Summary::labelled),
         value: summary.as_ref().and_then(|summary| summary.value),
         standard_error: summary.and_then(|summary| summary.standard_error),
         bytes: result.bytes,

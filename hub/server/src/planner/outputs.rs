@@ -34,7 +34,9 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
         let bytes = document.len() as u64;
         return Ok(Published { digest, bytes, document: Some(document), summary: None });
     }
-    let summary = result_format(kind).and_then(|format| (format.summary)(&document).ok());
+    let submitted = hub.read(|world| world.jobs.get(id).map(|job| job.submitted.clone()));
+    let summary =
+        result_format(kind).zip(submitted).and_then(|(format, job)| (format.summary)(&document, &job.spec).ok());
     let (digest, bytes) = blobs.put(&mut std::iter::once(Ok(document)))?;
     blobs.keep_as(&digest, "result.json")?;
     Ok(Published { digest, bytes, document: None, summary: summary.as_ref().map(encoding::encode) })

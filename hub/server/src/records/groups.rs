@@ -92,7 +92,7 @@ fn build_table(
         };
         let mut numbers = Vec::new();
         if let Some((document, format)) = document.zip(forge_adapters::result_format(&described.kind)) {
-            numbers = (format.numbers)(&document).unwrap_or_default();
+            numbers = (format.numbers)(&document, &job.record.submitted.spec).unwrap_or_default();
             let report = forge_api::report::of(&described, &document).unwrap_or_default();
             warnings.insert(described.id.clone(), report.warnings);
         }

@@ -37,12 +37,12 @@ impl Document for BlasResult {
         ]
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         let elements = self.shape.iter().map(|length| *length as f64).product();
         vec![("elements".into(), elements), ("output_bytes".into(), self.output.bytes as f64)]
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         let lengths: Vec<String> = self.shape.iter().copied().map(grouped).collect();
         Summary::text(lengths.join(" × "), String::new())
     }
@@ -57,7 +57,7 @@ impl Document for BlasResult {
         };
         let mut report = Report { caption: caption.into(), warnings: self.warnings.clone(), ..Report::default() };
         report.statistic("Operation", OPS[self.op as usize]);
-        report.statistic("Shape", self.summary().number);
+        report.statistic("Shape", self.summary(&[]).number);
         report.statistic("Data type", DTYPES[self.dtype as usize]);
 
         // Read the shape from its last axis. Missing axes have length 1, so a vector is drawn as a single row.

@@ -153,7 +153,7 @@ impl Document for CatModelResult {
         fields
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         let mut numbers = Numbers::new();
         for (prefix, losses) in [("", Some(&self.gross)), ("ground_up_", self.ground_up.as_ref())] {
             let Some(Losses { aal, aal_stderr, oep, aep, tvar, .. }) = losses else { continue };
@@ -174,7 +174,7 @@ impl Document for CatModelResult {
         numbers
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         let aal = self.gross.aal();
         Summary { unit: aal.unit + " per year", ..aal }
     }
@@ -186,6 +186,10 @@ impl Document for CatModelResult {
         report.statistic("AAL", self.gross.aal().to_string());
         if let Some(ground_up) = &self.ground_up {
             report.statistic("Ground-up AAL", ground_up.aal().to_string());
+        }
+        if self.gross.aal_stderr.finite().is_some() || !self.gross.tvar.is_empty() {
+            report
+                .explain_errors("from the synthetic tracks and simulated years, and not from the length of the record");
         }
         report.statistic("Total exposure", large(self.total_value.0));
         report.statistic("Events", grouped(self.cells));
@@ -221,7 +225,7 @@ impl Losses {
     fn chart(&self, events: u64) -> Chart {
         let aep = series("AEP (annual total)", &self.aep);
         let oep = series("OEP (largest event)", &self.oep);
-        let mut notes = Vec::from([counted(events, "event"), format!("AAL {}", self.aal())]);
+        let mut notes = Vec::from([counted(events, "event"), format!("AAL {}", self.aal().labelled())]);
         if let Some(unbounded) = self.aep.iter().chain(&self.oep).find(|point| point.is_unbounded()) {
             let years = rounded(unbounded.return_period);
             notes.push(format!("Too few samples for an upper bound at {years} years and beyond"));

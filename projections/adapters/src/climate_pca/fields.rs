@@ -56,7 +56,8 @@ pub fn describe() -> Kind {
                 "center",
                 Type::Enum(&["grand", "member"]),
                 "grand",
-                "Compute anomalies from the `grand` mean of all members, or from each `member`'s own mean.",
+                "Compute anomalies from the `grand` mean of all members, or from each `member`'s own mean. \
+                 Each file counts as a member, so first join a member that comes in several files.",
             ),
             with_default(
                 "deseasonalize",

@@ -104,7 +104,7 @@ impl Document for ClimatePcaResult {
         ]
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         let spectrum = self.spectrum();
         let (explained, explained_error) = self.explained(0..self.variance_fraction.len());
         let total = self.total_variance.0;
@@ -127,7 +127,7 @@ impl Document for ClimatePcaResult {
         numbers
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         let mode_count = self.variance_fraction.len();
         let (explained, error) = self.explained(0..mode_count);
         let percentage = estimate(100.0 * explained, 100.0 * error);
@@ -140,13 +140,16 @@ impl Document for ClimatePcaResult {
     }
 
     fn report(&self, _spec: &Value, metadata: &Metadata) -> Report {
-        let caption =
-            format!("EOF analysis of {} at {}", counted(self.n, "sample"), counted(self.p_valid, "grid point"));
+        let caption = format!(
+            "EOF analysis of {} at {} (± one standard error)",
+            counted(self.n, "sample"),
+            counted(self.p_valid, "grid point")
+        );
         let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
         let total = self.total_variance.0;
         report.statistic("Explained variance", self.percentage(0..self.variance_fraction.len()));
         report.statistic("Total variance", estimate(total, total * self.spectrum().total_error()).to_string());
-        report.statistic("Standard errors", "Assume independent Gaussian samples");
+        report.explain_errors("by North's rule, which assumes independent Gaussian samples");
         report.statistic("Samples", grouped(self.n));
         report.statistic("Valid grid points", format!("{} of {}", grouped(self.p_valid), grouped(self.p)));
         if !self.degenerate.is_empty() {
@@ -175,6 +178,7 @@ impl Document for ClimatePcaResult {
             let leading = 0..self.variance_fraction.len().min(Heatmaps::SLICES_MAX);
             let labels =
                 leading.map(|mode| format!("EOF {} ({})", mode + 1, self.percentage(mode..mode + 1))).collect();
+            notes.push("In brackets: explained variance ± one standard error".into());
             notes.extend(omission_notes.clone());
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }

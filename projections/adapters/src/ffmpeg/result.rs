@@ -75,7 +75,7 @@ impl Document for FfmpegResult {
         ]
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         let (width, height) = self.resolution;
         Numbers::from([
             ("output_bytes".into(), self.output.bytes as f64),
@@ -85,7 +85,7 @@ impl Document for FfmpegResult {
         ])
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         Summary::count(self.frames.into(), "frame")
     }
 
@@ -94,7 +94,7 @@ impl Document for FfmpegResult {
         let metadata_field = |name: &str| metadata.get(name).unwrap_or(&Value::Null);
         let codec = metadata_field("codec").as_str().unwrap_or("unknown codec");
         report.caption = format!("Transcoded with {codec} to {}", self.container);
-        report.statistic("Video", format!("{codec}, {}", self.summary()));
+        report.statistic("Video", format!("{codec}, {}", self.summary(&[])));
         report.statistic("Container", &self.container);
         for (label, name, unit) in [("Duration", "seconds", "s"), ("Frame rate", "fps", "fps")] {
             if let Some(value) = metadata_field(name).as_f64() {

@@ -73,7 +73,8 @@ pub fn describe() -> Kind {
                 optional(
                     "direction",
                     Type::Enum(&["up", "down"]),
-                    "Whether the barrier is hit from below (`up`) or from above (`down`). Defaults to the side that the spot is on.",
+                    "Whether the barrier is hit from below (`up`) or from above (`down`). \
+                     Defaults to `up` if the barrier is above the spot, and to `down` otherwise.",
                 ),
                 required(
                     "knock",
@@ -187,6 +188,7 @@ pub fn describe() -> Kind {
                 "quantiles",
                 list(between(0.0, 1.0), 0..=QUANTILES_MAX),
                 "Quantiles to compute, such as 0.99 for p99, each with its expected shortfall. \
+                 The samples of `portfolio_var` are returns, so its 99% VaR comes from the quantile 0.01. \
                  Defaults to 0.01, 0.025 and 0.05 for `portfolio_var`, and to 0.025 and 0.975 for `bootstrap`.",
             ),
             with_default(

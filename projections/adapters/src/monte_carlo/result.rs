@@ -15,6 +15,9 @@ use serde_json::{Value, json};
 
 /// Approximate number of bins in a suggested histogram.
 const SUGGESTED_BINS: u32 = 20;
+/// The two models whose answer is not the mean of their samples.
+const PORTFOLIO_VAR: &str = "portfolio_var";
+const BOOTSTRAP: &str = "bootstrap";
 
 /// The result document of a `monte_carlo` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -74,13 +77,30 @@ pub(super) fn count_stderr(count: u64, samples: u64) -> f64 {
 }
 
 impl Quantile {
+    /// Returns whether this is in the lower tail, where a portfolio's returns are losses.
+    fn is_loss(&self) -> bool {
+        self.q.0 < 0.5
+    }
+
+    /// Formats the level of the value at risk in percent: 99 for the 0.01 quantile.
+    fn confidence_level(&self) -> String {
+        rounded(100.0 - self.q.0 * 100.0)
+    }
+
+    /// Formats the quantile times `sign`, and the ends of its interval, which are empty if it has none.
+    fn rounded_with_interval(&self, sign: f64) -> [String; 3] {
+        let value = sign * self.value.0;
+        match self.low.zip(self.high) {
+            Some((low, high)) if sign < 0.0 => interval(value, -high.0, -low.0),
+            Some((low, high)) => interval(value, low.0, high.0),
+            None => [self.without_error(value), String::new(), String::new()],
+        }
+    }
+
     /// Formats the quantile times `sign`, with its interval.
     fn value_text(&self, sign: f64) -> String {
-        let value = sign * self.value.0;
-        let Some((low, high)) = self.low.zip(self.high) else { return self.without_error(value) };
-        let (low, high) = if sign < 0.0 { (-high.0, -low.0) } else { (low.0, high.0) };
-        let [value, low, high] = interval(value, low, high);
-        format!("{value} (95% CI {low} to {high})")
+        let [value, low, high] = self.rounded_with_interval(sign);
+        if low.is_empty() { value } else { format!("{value} (95% CI {low} to {high})") }
     }
 
     /// Formats the expected shortfall times `sign`, with its standard error.
@@ -157,9 +177,22 @@ impl Document for MonteCarloResult {
         ]
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, spec_json: &[u8]) -> Numbers {
         let mut numbers = Numbers::new();
         let mut add = |name: String, value: Option<Float>| numbers.extend(value.map(|value| (name, value.0)));
+        match self.headline(&model_in(spec_json)) {
+            Headline::Mean => {}
+            Headline::ValueAtRisk(quantile) => {
+                let negated = |value: Float| Float(-value.0);
+                add("value_at_risk".into(), Some(negated(quantile.value)));
+                add("value_at_risk_low".into(), quantile.high.map(negated));
+                add("value_at_risk_high".into(), quantile.low.map(negated));
+            }
+            Headline::Bootstrap => {
+                add("statistic".into(), Some(self.mean));
+                add("statistic_stderr".into(), self.standard_deviation().map(Float));
+            }
+        }
         add("mean".into(), Some(self.mean));
         add("stderr".into(), self.stderr);
         add("variance".into(), self.variance);
@@ -177,29 +210,26 @@ impl Document for MonteCarloResult {
         numbers
     }
 
-    fn summary(&self) -> Summary {
-        Summary::estimate(self.mean.0, self.stderr.and_then(Float::finite))
+    fn summary(&self, spec_json: &[u8]) -> Summary {
+        match self.headline(&model_in(spec_json)) {
+            Headline::Mean => self.mean_with_error(),
+            Headline::ValueAtRisk(quantile) => {
+                let [loss, ..] = quantile.rounded_with_interval(-1.0);
+                let unit = format!(" VaR at {}%", quantile.confidence_level());
+                Summary { value: Float(-quantile.value.0).finite(), ..Summary::text(loss, unit) }
+            }
+            Headline::Bootstrap => Summary::estimate(self.mean.0, self.standard_deviation()),
+        }
     }
 
     fn report(&self, spec: &Value, _metadata: &Metadata) -> Report {
         let params = Params::deserialize(spec).ok();
-        let summary = self.summary();
-        let quantity = params.as_ref().map_or_else(|| "Mean".into(), quantity);
-        let caption = format!("{quantity}, from {}", counted(self.samples, "sample"));
-        let mut report = Report { caption, ..Report::default() };
-        report.statistic("Mean", summary.to_string());
-        if let Some(error) = summary.standard_error {
-            report.caption += " (± one standard error)";
-            let [low, high] = [-Z_95, Z_95].map(|z| estimate(self.mean.0 + z * error, error));
-            match params {
-                // The uncertainty of the statistic is the spread of the resamples, not the error of their mean.
-                Some(Params::Bootstrap { .. }) => {
-                    let spread = error * libm::sqrt(self.samples as f64);
-                    let spread_error = self.variance_stderr.map(|error| error.0 / (2.0 * spread));
-                    report.statistic("Bootstrap standard error", Summary::estimate(spread, spread_error).to_string());
-                }
-                _ => report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit)),
-            }
+        let model = spec["model"].as_str().unwrap_or_default();
+        let mut report = Report::default();
+        match self.headline(model) {
+            Headline::Mean => self.lead_with_mean(params.as_ref(), &mut report),
+            Headline::ValueAtRisk(quantile) => self.lead_with_value_at_risk(quantile, &mut report),
+            Headline::Bootstrap => self.lead_with_bootstrap(spec, &mut report),
         }
         if let Some(variance) = self.variance {
             let error = self.variance_stderr.and_then(Float::finite);
@@ -209,15 +239,18 @@ impl Document for MonteCarloResult {
         report.statistic("Max", rounded(self.max.0));
         for quantile in self.quantiles.iter().flatten() {
             let q = quantile.q.0;
+            if model == PORTFOLIO_VAR && quantile.is_loss() {
+                continue; // The report has led with it, as a value at risk.
+            }
             let label = if q == 0.5 { "Median".into() } else { format!("p{}", rounded(q * 100.0)) };
             report.statistic(&label, quantile.value_text(1.0));
-            if matches!(params, Some(Params::PortfolioVar { .. })) && q <= 0.1 {
-                let level = rounded(100.0 - q * 100.0);
-                report.statistic(format!("{level}% VaR"), quantile.value_text(-1.0));
-                report.statistic(format!("{level}% ES"), quantile.shortfall_text(-1.0));
-            } else if q <= 0.1 || q >= 0.9 {
+            if model != BOOTSTRAP && (q <= 0.1 || q >= 0.9) {
                 report.statistic(format!("ES at {label}"), quantile.shortfall_text(1.0));
             }
+        }
+        if self.stderr.is_some() {
+            let exception = if model == BOOTSTRAP { ", except in the first line" } else { "" };
+            report.explain_errors(&format!("of the simulation, which more samples reduce{exception}"));
         }
         report.statistic("Samples", grouped(self.samples));
         report.warnings.clone_from(&self.warnings);
@@ -230,7 +263,93 @@ impl Document for MonteCarloResult {
     }
 }
 
+/// The quantity that a result leads with.
+enum Headline<'a> {
+    /// The mean of the samples, which is a price, an integral or an expected value.
+    Mean,
+    /// A portfolio's loss at this quantile of its returns.
+    ValueAtRisk(&'a Quantile),
+    /// A statistic of some data. Its standard error is the spread of the resamples, and not the error of their mean.
+    Bootstrap,
+}
+
+/// Returns the `model` of a spec, or an empty string if that cannot be read.
+fn model_in(spec_json: &[u8]) -> String {
+    #[derive(Deserialize)]
+    struct Spec {
+        model: String,
+    }
+    serde_json::from_slice(spec_json).map(|spec: Spec| spec.model).unwrap_or_default()
+}
+
 impl MonteCarloResult {
+    fn headline(&self, model: &str) -> Headline<'_> {
+        match model {
+            BOOTSTRAP => Headline::Bootstrap,
+            PORTFOLIO_VAR => {
+                let rarest = self.loss_quantiles().min_by(|a, b| a.q.0.total_cmp(&b.q.0));
+                rarest.map_or(Headline::Mean, Headline::ValueAtRisk)
+            }
+            _ => Headline::Mean,
+        }
+    }
+
+    fn loss_quantiles(&self) -> impl Iterator<Item = &Quantile> {
+        self.quantiles.iter().flatten().filter(|quantile| quantile.is_loss())
+    }
+
+    fn mean_with_error(&self) -> Summary {
+        Summary::estimate(self.mean.0, self.stderr.and_then(Float::finite))
+    }
+
+    /// Returns the standard deviation of the samples, which every document implies, even one without a `variance`.
+    fn standard_deviation(&self) -> Option<f64> {
+        Some(self.stderr?.finite()? * libm::sqrt(self.samples as f64))
+    }
+
+    fn lead_with_mean(&self, params: Option<&Params>, report: &mut Report) {
+        let (label, quantity) = params.map_or_else(|| ("Mean", "Mean".into()), quantity);
+        let mean = self.mean_with_error();
+        report.caption = format!("{quantity}, from {}", counted(self.samples, "sample"));
+        report.statistic(label, mean.to_string());
+        if let Some(error) = mean.standard_error {
+            report.caption += " (± one standard error)";
+            let [low, high] = [-Z_95, Z_95].map(|z| estimate(self.mean.0 + z * error, error));
+            report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit));
+        }
+    }
+
+    fn lead_with_value_at_risk(&self, rarest: &Quantile, report: &mut Report) {
+        report.caption = format!(
+            "The loss that is exceeded with a probability of {}% is {}, from {}",
+            rounded(100.0 * rarest.q.0),
+            rarest.value_text(-1.0),
+            counted(self.samples, "sample")
+        );
+        let mut quantiles = Vec::from_iter(self.loss_quantiles());
+        quantiles.sort_by(|a, b| a.q.0.total_cmp(&b.q.0));
+        for quantile in quantiles {
+            let level = quantile.confidence_level();
+            report.statistic(format!("{level}% VaR"), quantile.value_text(-1.0));
+            report.statistic(format!("{level}% ES"), quantile.shortfall_text(-1.0));
+        }
+        report.statistic("Mean return", self.mean_with_error().to_string());
+    }
+
+    fn lead_with_bootstrap(&self, spec: &Value, report: &mut Report) {
+        let statistic = spec["params"]["statistic"].as_str().unwrap_or("mean");
+        let resamples = counted(self.samples, "resample");
+        report.caption = format!("The {statistic} of the data ± its standard error, estimated from {resamples}");
+        let estimate = Summary::estimate(self.mean.0, self.standard_deviation());
+        let note = if estimate.error.is_some() { " (bootstrap standard error)" } else { "" };
+        report.statistic(format!("Estimated {statistic}"), format!("{estimate}{note}"));
+        let quantile = |q: f64| self.quantiles.iter().flatten().find(|quantile| quantile.q.0 == q);
+        if let Some((low, high)) = quantile(0.025).zip(quantile(0.975)) {
+            let [_, low, high] = interval(self.mean.0, low.value.0, high.value.0);
+            report.statistic("95% CI", format!("{low} to {high} (percentile interval)"));
+        }
+    }
+
     /// Presents a histogram as a chart of densities and a table of counts.
     fn histogram(&self, hist: &Histogram) -> Content {
         let share = |count: u64| count as f64 / self.samples as f64;
@@ -241,7 +360,7 @@ impl MonteCarloResult {
             y_label: "Density".into(),
             // Density rather than count, so that wide bins do not look more likely than narrow ones.
             bars: bins().map(|((from, to), count)| [from, to, share(count) / (to - from)]).collect(),
-            marker: self.mean.finite().map(|mean| (mean, format!("Mean {}", self.summary()))),
+            marker: self.mean.finite().map(|mean| (mean, format!("Mean {}", self.mean_with_error().labelled()))),
             ..Chart::default()
         };
         if outside > 0 {
@@ -276,7 +395,7 @@ impl MonteCarloResult {
         let mean = self.mean.finite()?;
         let min = self.min.finite()?;
         let max = self.max.finite()?;
-        let deviation = self.stderr.map_or(f64::INFINITY, |error| error.0 * libm::sqrt(self.samples as f64));
+        let deviation = self.standard_deviation().unwrap_or(f64::INFINITY);
         let low = min.max(mean - 4.0 * deviation);
         let high = max.min(mean + 4.0 * deviation);
         if high <= low {
@@ -299,24 +418,25 @@ impl MonteCarloResult {
     }
 }
 
-/// Names the quantity that the mean estimates.
-fn quantity(params: &Params) -> String {
+/// Names the quantity that the mean estimates: as a short label, and as a phrase.
+fn quantity(params: &Params) -> (&'static str, String) {
     let option = |style: &str, Gbm { option, strike, spot, .. }: Gbm| {
         let right = if option == Right::Call { "call" } else { "put" };
         format!("Price of {style} {right} with strike {} and spot {}", rounded(strike), rounded(spot))
     };
     match params {
-        Params::Pi {} => "Estimate of π".into(),
-        Params::European(gbm) => option("a European", *gbm),
-        Params::Heston(heston) => option("a European", heston.option()) + " under the Heston model",
-        Params::Asian { gbm, .. } => option("an Asian", *gbm),
+        Params::Pi {} => ("Estimate of π", "Estimate of π".into()),
+        Params::European(gbm) => ("Price", option("a European", *gbm)),
+        Params::Heston(heston) => ("Price", option("a European", heston.option()) + " under the Heston model"),
+        Params::Asian { gbm, .. } => ("Price", option("an Asian", *gbm)),
         Params::Barrier { gbm, barrier, direction, knock, .. } => {
             let article = if direction == "up" { "an" } else { "a" };
-            option(&format!("{article} {direction}-and-{knock}"), *gbm) + ", barrier at " + &rounded(*barrier)
+            let style = format!("{article} {direction}-and-{knock}");
+            ("Price", option(&style, *gbm) + ", barrier at " + &rounded(*barrier))
         }
-        Params::Integral { expression, .. } => format!("Integral of {expression}"),
-        Params::Expr { expression, .. } => format!("Expected value of {expression}"),
-        Params::PortfolioVar { .. } => "Mean portfolio return".into(),
-        Params::Bootstrap { statistic, .. } => format!("Average of the resampled {statistic}s"),
+        Params::Integral { expression, .. } => ("Integral", format!("Integral of {expression}")),
+        Params::Expr { expression, .. } => ("Expected value", format!("Expected value of {expression}")),
+        Params::PortfolioVar { .. } => ("Mean return", "Mean portfolio return".into()),
+        Params::Bootstrap { statistic, .. } => ("Mean", format!("Average of the resampled {statistic}s")),
     }
 }

@@ -23,11 +23,11 @@ impl Document for NullResult {
         vec![required("shards", unsigned(), "Number of completed shards.")]
     }
 
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         vec![("shards".into(), self.shards as f64)]
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         Summary::count(self.shards, "shard")
     }
 

@@ -65,12 +65,47 @@ fn monte_carlo_reports_its_interval_var_and_density() {
     let report = monte_carlo_report(hist, spec);
     assert_eq!(
         statistics(&report),
-        "Mean: 10.40 ± 0.15; 95% CI: 10.11 to 10.69; Min: 0; Max: 300; p1: −2.35; 99% VaR: 2.35; 99% ES: 2.7; Samples: 10,000; "
+        "99% VaR: 2.35; 99% ES: 2.7; Mean return: 10.40 ± 0.15; Min: 0; Max: 300; \
+         Uncertainty: ± is one standard error of the simulation, which more samples reduce; Samples: 10,000; "
     );
+    assert_eq!((report.summary.labelled().as_str(), report.summary.value), ("2.35 VaR at 99%", Some(2.3456)));
     assert_eq!(report.warnings, ["odd input"]);
     let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
     assert_eq!(chart.bars, [[0.0, 1.0, 0.5], [1.0, 5.0, 0.1]]);
     assert_eq!(table.rows[2], ["above 5", "1,000", "10.00 ± 0.30%"]);
+}
+
+#[test]
+fn each_model_leads_with_the_quantity_that_it_is_for() {
+    let price = ("Price", "10.40 ± 0.15 (SE)");
+    for variant in descriptions().remove(0).variants {
+        let expected = match variant.value {
+            "pi" => ("Estimate of π", "10.40 ± 0.15 (SE)"),
+            "european" | "asian" | "barrier" | "heston" => price,
+            "integral" => ("Integral", "10.40 ± 0.15 (SE)"),
+            "expr" => ("Expected value", "10.40 ± 0.15 (SE)"),
+            "portfolio_var" => ("99% VaR", "2.35 VaR at 99%"),
+            // The resamples' standard deviation is 0.15 · √10,000.
+            "bootstrap" => ("Estimated mean", "10 ± 15 (SE)"),
+            other => panic!("decide what `{other}` leads with"),
+        };
+        let spec = monte_carlo::MonteCarlo.check_spec(&variant.example, None).expect("a valid example").spec;
+        let report = monte_carlo_report(Value::Null, serde_json::from_slice(&spec).expect("JSON"));
+        assert_eq!((report.statistics[0].0.as_str(), report.summary.labelled().as_str()), expected);
+    }
+}
+
+#[test]
+fn field_in_the_wrong_place_is_told_where_it_belongs() {
+    let input = file()["digest"].clone();
+    let video_specs = [json!({"input": input, "crf": 30}), json!({"input": input, "video": {"crf": 30}})];
+    for spec in video_specs {
+        let faults = ffmpeg::Ffmpeg.check_spec(&spec, None).expect_err("`crf` is misplaced");
+        assert_eq!(faults[0].fix.as_deref(), Some("move it into `video.args`"), "{spec}");
+    }
+    let spec = json!({"model": "pi", "spot": 100, "nonsense": 1});
+    let faults = monte_carlo::MonteCarlo.check_spec(&spec, None).expect_err("unknown fields");
+    assert!(faults.iter().all(|fault| fault.fix.as_deref() == Some("remove it")), "`pi` has neither: {faults:?}");
 }
 
 #[test]
@@ -94,7 +129,7 @@ fn model_beyond_the_built_in_ones_leads_to_the_guide() {
     let too_long = "1+".repeat(3000) + "1";
     for spec in [json!({"model": "sabr"}), expression(&loan_book), expression(&too_long), expression("poisson(3)")] {
         let faults = monte_carlo::MonteCarlo.check_spec(&spec, None).expect_err("no built-in model fits");
-        assert!(faults[0].fix.as_ref().is_some_and(|fix| fix.contains("guides/monte-carlo.md")), "{faults:?}");
+        assert!(faults[0].fix.as_ref().is_some_and(|fix| fix.contains("guides/own-model.md")), "{faults:?}");
     }
 }
 

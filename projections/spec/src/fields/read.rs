@@ -42,7 +42,28 @@ impl Kind {
                 });
             }
         }
+        self.point_to_variants(spec, faults);
         valid.map(typed)
+    }
+
+    /// Changes the fix of each unknown field that belongs into a variant's object, as `crf` belongs into `video.args`.
+    fn point_to_variants(&self, spec: &Value, faults: &mut Faults) {
+        // Without a selector, any of the variants may be meant.
+        let is_possible =
+            |variant: &&Variant| spec.pointer(variant.selector).is_none_or(|selected| selected == variant.value);
+        for fault in faults.iter_mut().filter(|fault| fault.code == FailureCode::UnknownField) {
+            let Some((parent, name)) = fault.pointer.strip_prefix("/spec").and_then(|path| path.rsplit_once('/'))
+            else {
+                continue;
+            };
+            let home = self.variants.iter().filter(is_possible).find(|variant| {
+                variant.object.starts_with(&format!("{parent}/"))
+                    && variant.fields.iter().any(|field| field.name == name)
+            });
+            if let Some(variant) = home {
+                fault.fix = Some(format!("move it into `{}`", variant.object[1..].replace('/', ".")));
+            }
+        }
     }
 }
 

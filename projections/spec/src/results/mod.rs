@@ -35,11 +35,13 @@ pub trait Document: Serialize + DeserializeOwned {
     /// Describes the fields other than `kind` and `format`. An optional field may be absent or `null`.
     fn fields() -> Vec<Field>;
 
-    /// Returns the one-line form shown in job lists.
-    fn summary(&self) -> Summary;
+    /// Returns the one-line form shown in job lists: the quantity that the job's spec has asked for.
+    ///
+    /// The spec is passed unparsed, because a list has many jobs, and most kinds do not need it.
+    fn summary(&self, spec_json: &[u8]) -> Summary;
 
     /// Returns the figures by which the jobs of a sweep are compared, starting with the headline figure.
-    fn numbers(&self) -> Numbers {
+    fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         Vec::new()
     }
 
@@ -60,15 +62,16 @@ pub trait Document: Serialize + DeserializeOwned {
     }
 }
 
-/// A [`Document`] type, erased so that it can be looked up by kind. The functions take the serialized document.
+/// A [`Document`] type, erased so that it can be looked up by kind. The functions take the serialized document,
+/// and then the job's spec.
 #[derive(Clone, Copy, Debug)]
 pub struct ResultFormat {
     pub has_running_estimate: bool,
     /// All fields, including `kind` and `format`.
     pub fields: fn() -> Vec<Field>,
-    pub summary: fn(&[u8]) -> serde_json::Result<Summary>,
+    pub summary: fn(&[u8], &[u8]) -> serde_json::Result<Summary>,
     /// Returns the finite figures among a document's [`Document::numbers`].
-    pub numbers: fn(&[u8]) -> serde_json::Result<Numbers>,
+    pub numbers: fn(&[u8], &[u8]) -> serde_json::Result<Numbers>,
     pub report: fn(&[u8], &Value, &Metadata) -> serde_json::Result<Report>,
 }
 
@@ -82,14 +85,15 @@ impl ResultFormat {
                 let format = required("format", Type::Integer(FORMAT..=FORMAT), "Version of the document format.");
                 [kind, format].into_iter().chain(D::fields()).collect()
             },
-            summary: |document| Ok(serde_json::from_slice::<D>(document)?.summary()),
-            numbers: |document| {
-                let numbers = serde_json::from_slice::<D>(document)?.numbers();
+            summary: |document, spec_json| Ok(serde_json::from_slice::<D>(document)?.summary(spec_json)),
+            numbers: |document, spec_json| {
+                let numbers = serde_json::from_slice::<D>(document)?.numbers(spec_json);
                 Ok(numbers.into_iter().filter(|(_, number)| number.is_finite()).collect())
             },
             report: |document, spec, metadata| {
                 let document: D = serde_json::from_slice(document)?;
-                Ok(Report { summary: document.summary(), ..document.report(spec, metadata) })
+                let summary = document.summary(&serde_json::to_vec(spec)?);
+                Ok(Report { summary, ..document.report(spec, metadata) })
             },
         }
     }

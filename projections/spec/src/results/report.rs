@@ -48,6 +48,11 @@ impl Summary {
         };
         Summary { number, error, unit, value: super::Float(value).finite(), standard_error }
     }
+
+    /// Formats the summary for a place without a caption, so that it says by itself what its ± is.
+    pub fn labelled(&self) -> String {
+        if self.error.is_some() { format!("{self} (SE)") } else { format!("{self}") }
+    }
 }
 
 impl fmt::Display for Summary {
@@ -82,6 +87,11 @@ impl Report {
     /// Appends a labelled statistic.
     pub fn statistic(&mut self, label: impl Into<String>, value: impl Into<String>) {
         self.statistics.push((label.into(), value.into()));
+    }
+
+    /// Appends a line that says what the ± in this report's numbers is, beyond being one standard error.
+    pub fn explain_errors(&mut self, qualification: &str) {
+        self.statistic("Uncertainty", format!("± is one standard error {qualification}"));
     }
 
     /// Appends a section.

@@ -29,7 +29,7 @@ impl Document for CommandResult {
         vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 
-    fn summary(&self) -> Summary {
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
         Summary::count(self.tasks, "task")
     }
 

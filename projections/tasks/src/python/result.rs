@@ -27,8 +27,8 @@ impl Document for PythonResult {
         vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 
-    fn summary(&self) -> Summary {
-        CommandResult { tasks: self.tasks, contents: self.contents }.summary()
+    fn summary(&self, _spec_json: &[u8]) -> Summary {
+        CommandResult { tasks: self.tasks, contents: self.contents }.summary(&[])
     }
 
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report {

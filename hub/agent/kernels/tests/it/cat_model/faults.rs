@@ -106,6 +106,6 @@ fn refusal_of_another_model_leads_to_the_guide() {
     ] {
         let faults = check(&job).expect_err("a refusal");
         let fix = faults[0].fix.as_deref().unwrap_or_default();
-        assert_eq!(fix.contains("guides/monte-carlo.md"), is_other_model, "{faults:?}");
+        assert_eq!(fix.contains("guides/own-model.md"), is_other_model, "{faults:?}");
     }
 }
