@@ -161,8 +161,11 @@ class Client(Runner):
         """
         return Ref(value)
 
-    def job(self, job: str | BaseException, *, trust: str | Iterable[str] = ()) -> Job[Any]:
+    def job(self, job: str | BaseException, *, trust: str | Iterable[str] = ()) -> Any:
         """Attach to a job, also to one that another process submitted.
+
+        The result is a `PythonJob` for calls, a `CommandJob` for a program, and otherwise a `Job`. A type checker
+        cannot know which, so to have it checked, annotate the variable, as in ``job: CommandJob = hub.job("j12")``.
 
         Parameters
         ----------

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
+from ._help import with_fields
 from .errors import InvalidRequestError
 from .executors._executor import Executor
 from .executors._pool import Pool
@@ -73,13 +74,15 @@ class Runner:
         shown = (f"{name}={'...' if name == 'env' else repr(value)}" for name, value in self._options.items())
         return f"{self._client!r}.options({', '.join(shown)})"
 
+    @with_fields
     def options(self, **options: Unpack[CallOptions]) -> Runner:
         """Return a `Runner` that starts its jobs with these options, in addition to any that this one has.
 
         Parameters
         ----------
         **options
-            `JobOptions` for any job, `TaskOptions` for programs and functions, and `CallOptions` for functions.
+            `JobOptions` for any job, `TaskOptions` for programs and functions, and `CallOptions` for functions,
+            all of which `help` lists here.
             A value replaces an earlier one of the same option, and None restores the default.
 
         Examples

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ import pytest
 from proxy import Proxy
 
 from forge_hub import CallOptions, Client, CommandJob, InvalidRequestError, PythonJob
-from forge_hub.jobs._options import SETTINGS
+from forge_hub.jobs._options import OPTIONS, SETTINGS
 
 STARTS: dict[str, Callable[..., Any]] = {
     "map": lambda hub, **keywords: hub.map(abs, [1], **keywords),
@@ -125,3 +126,74 @@ def test_joblib_accepts_a_runner(hub: Client) -> None:
     with joblib.parallel_config("forge", client=hub.options(env={"MODE": "fast"}), inner_max_num_threads=3):
         values = joblib.Parallel(2)(joblib.delayed(os.getenv)(name) for name in ("MODE", "OMP_NUM_THREADS"))
     assert values == ["fast", "3"]
+
+
+def through_pool(hub: Any, function: Any) -> Any:
+    with hub.pool(1) as pool:
+        return pool.apply(function, [0])
+
+
+def through_executor(hub: Any, function: Any) -> Any:
+    with hub.executor(1) as executor:
+        return executor.submit(function, 0).result()
+
+
+def through_joblib(options: dict[str, Any], hub: Client, function: Any) -> Any:
+    with joblib.parallel_config("forge", client=hub, **options):
+        return joblib.Parallel(2)([joblib.delayed(function)(0)])[0]
+
+
+#: Each way of making one call with some options.
+WAYS: dict[str, Callable[[dict[str, Any], Client, Any], Any]] = {
+    "map": lambda options, hub, function: hub.options(**options).map(function, [0])[0],
+    "submit": lambda options, hub, function: hub.options(**options).submit(function, 0).result(),
+    "executor": lambda options, hub, function: through_executor(hub.options(**options), function),
+    "pool": lambda options, hub, function: through_pool(hub.options(**options), function),
+    "joblib": through_joblib,
+}
+#: The options that an executor, and so a pool and joblib, refuse.
+REFUSED = {"open": True, "max_concurrency": 1, "progress": True, "return_exceptions": True, "verify": "standard"}
+
+
+def test_each_option_is_either_sent_by_one_table_or_tested_below() -> None:
+    """`_options.place` puts every one of `OPTIONS` into the request, whichever way the calls are made."""
+    applied_by_client = {"send", "inputs", "outputs", "logs", "batch_size", "packages", "workdir", "set"}
+    tested_with_a_shared_disk = {"in_place"}
+    assert CallOptions.__optional_keys__ - OPTIONS - REFUSED.keys() == applied_by_client | tested_with_a_shared_disk
+
+
+@pytest.mark.parametrize("way", ["executor", "pool", "joblib"])
+@pytest.mark.parametrize("name", REFUSED)
+def test_option_that_a_pool_cannot_honour_is_refused(hub: Client, way: str, name: str) -> None:
+    with pytest.raises(TypeError, match=f"`{name}` does not apply"):
+        WAYS[way]({name: REFUSED[name]}, hub, abs)
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_options_are_honoured_by_every_way_of_calling(
+    hub: Client, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("in").write_text("row")
+    script = vars(sys.modules["__main__"])
+    monkeypatch.setitem(script, "cutoff", 7)
+    # A function of the script that names its global only in a string.
+    source = "lambda _: [print('noise'), open('out', 'w').write(open('in').read()), eval('cutoff')][-1]"
+    options = {"send": "cutoff", "inputs": "in", "outputs": "out", "logs": False, "batch_size": 1, "packages": False}
+    options |= {"name": way, "retries": 2, "memory": "700M", "set": {"seed": 5}}
+    assert WAYS[way](options, hub, eval(source, script)) == 7
+    assert (Path("out").read_text(), "noise" in str(capfd.readouterr())) == ("row", False)
+    request = hub.job(way).status()["request"]
+    spec = request["spec"]
+    assert (spec["batch_size"], spec["retries"], int(spec["seed"]), spec.get("packages")) == (1, 2, 5, None)
+    assert request["requirements"]["memory_bytes"] == 700_000_000
+
+    def write(_: int) -> None:
+        Path("changed").write_text("row")
+
+    if way == "pool":
+        with pytest.raises(TypeError, match="cannot have a `workdir`"):
+            WAYS[way]({"workdir": "."}, hub, write)
+    else:
+        WAYS[way]({"workdir": "."}, hub, write)
+        assert Path("changed").read_text() == "row"

@@ -17,6 +17,7 @@ from ..errors import UnpicklableError
 from ..functions import _remote
 from ..functions._calls import Caller, name_of
 from ..functions.state._tracker import one_submission
+from ._failures import Failures
 from ._queue import CallQueue
 
 P = ParamSpec("P")
@@ -26,7 +27,8 @@ T = TypeVar("T")
 class Executor(concurrent.futures.Executor):
     """Runs calls on the hub, in place of a `ProcessPoolExecutor`. `Client.executor` returns one.
 
-    Unlike there, `submit` copies the arguments at once, and a worker that crashes fails only its own call.
+    Unlike there, `submit` copies the arguments at once, and a worker that crashes fails only its own call. If
+    calls fail and no result of theirs is ever read, a `ForgeWarning` says so.
     """
 
     def __init__(
@@ -97,12 +99,14 @@ class Executor(concurrent.futures.Executor):
         self._queue.close(cancel_futures)
         if wait:
             self._queue.join()
+            self._queue.failures.report_unless_readable()
 
     def terminate_workers(self) -> None:
         """Shut down, and stop the running calls too, whose futures raise `BrokenProcessPool`."""
         self._queue.close(cancel=True)
         self._queue.abort(BrokenProcessPool("the workers were terminated"))
         self._queue.join()
+        self._queue.failures.report_unless_readable()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         # Ctrl-C would reach the workers of a process pool too.
@@ -110,6 +114,11 @@ class Executor(concurrent.futures.Executor):
             self.terminate_workers()
         else:
             self.shutdown()
+
+
+def failures_of(executor: Executor) -> Failures:
+    """Return the record of an executor's failures. A method would be public."""
+    return executor._queue.failures  # noqa: SLF001
 
 
 def submit_chunks(

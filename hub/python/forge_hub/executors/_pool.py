@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from concurrent.futures import CancelledError, Future, wait
 from typing import Any, Generic, TypeVar
 
-from ._executor import Executor, may_run_code, pickling_variables_once, submit_chunks
+from ._executor import Executor, failures_of, may_run_code, pickling_variables_once, submit_chunks
+from ._failures import CallFuture
 
 T = TypeVar("T")
 Callback = Callable[[Any], object] | None
@@ -269,13 +270,17 @@ class Pool:
 
     def _result_of(self, source: Future[T], callback: Callback, error_callback: Callback) -> AsyncResult[T]:
         """Return a result that has the outcome of `source` once the matching callback has run."""
-        result: Future[T] = Future()
+        failures = failures_of(self._executor)
+        result: Future[T] = CallFuture(failures)
 
         def finish(done: Future[T]) -> None:
-            error = CancelledError() if done.cancelled() else done.exception()
+            # The base class's method does not count as the script's reading the exception.
+            error = CancelledError() if done.cancelled() else Future.exception(done)
             if error is None:
                 notify_and_settle(callback, result.set_result, done.result())
             else:
+                if error_callback and not self._is_terminated:
+                    failures.mark_seen()
                 notify_and_settle(error_callback, result.set_exception, error)
 
         def notify_and_settle(notify: Callback, settle: Callable[[Any], None], outcome: Any) -> None:
@@ -309,7 +314,7 @@ def _concatenated(chunks: list[Future[list[T]]]) -> Future[list[T]]:
         if next(finished_counts) < chunk_count:
             return
         try:
-            whole.set_result([value for chunk in chunks for value in chunk.result()])
+            whole.set_result([value for chunk in chunks for value in Future.result(chunk)])
         except BaseException as error:
             whole.set_exception(error)
         chunks.clear()

@@ -47,6 +47,7 @@ from ..jobs._core import JobCore
 from ..jobs._job import Job, core_of
 from ..transport import _waiting
 from ..transport._transport import Transport
+from ._failures import CallFuture, Failures
 
 BATCH_SIZE = 100
 #: Calls of a quick function are sent ahead of time: as many as finish in this time plus a few round trips.
@@ -119,8 +120,8 @@ class CallQueue:
     """Runs calls on at most `max_workers` workers, or else on all of the cluster.
 
     A queue `is_for_joblib` if it should behave like loky. Such a queue copies the script's globals with each call
-    unless it has an initializer, shares workers with queues that have the same initializer, and leaves it to joblib to
-    hold calls back.
+    unless it has an initializer or the option `send`, shares workers with queues that have the same initializer, and
+    leaves it to joblib to hold calls back.
     """
 
     def __init__(
@@ -172,6 +173,7 @@ class CallQueue:
         self._has_sent_all = threading.Event()
         #: The user's line of code, to which warnings from the queue's threads are attributed.
         self._creation_line = calling_line()
+        self.failures = Failures(self._creation_line)
         self._threads = [
             threading.Thread(target=self._run, args=(work,), name="forge-executor", daemon=True)
             for work in (self._send_all, self._read_all)
@@ -184,8 +186,11 @@ class CallQueue:
         patient_transport = transport.waiting(self._raise_if_broken)
         pool_key = os.urandom(16).hex()
         sender = Sender(self.caller, patient_transport, pool_key, is_executor=not self._is_for_joblib)
-        # Unless the script is tracked, each call gets its own copy of the script's globals.
-        sender.tracker.tracks_script = self._initializer is not None or not self._is_for_joblib
+        # Unless the script is tracked, each call gets its own copy of the script's globals. Such a copy has only the
+        # globals that the code names, and so would lack those in `send`.
+        sender.tracker.tracks_script = (
+            self._initializer is not None or bool(self.caller.send) or not self._is_for_joblib
+        )
         initializer = sender.packer.pack_initializer(self._initializer) if self._initializer else None
         if self._is_for_joblib:
             sender.pool_key = _initializer_key(initializer) if initializer else "joblib"
@@ -206,7 +211,7 @@ class CallQueue:
         `as_given` has the user's own ``(args, kwargs)``.
         """
         self._check_accepting()
-        future: Future[Any] = Future()
+        future: Future[Any] = CallFuture(self.failures)
         try:
             with self._packing_lock:
                 packed = self.sender.packer.pack(function, args, kwargs, "the call", as_given)
@@ -216,6 +221,7 @@ class CallQueue:
                     packed.jobs |= self.sender.packer.pack_initializer(self._initializer, packed).jobs
                 call = _Call(future, name, packed)
         except ForgeError as error:
+            self.failures.add(error)
             future.set_exception(error)
             return future
         future.add_done_callback(self._drop_if_cancelled)
@@ -255,8 +261,8 @@ class CallQueue:
         for future in waiting:
             future.cancel()
 
-    def abort(self, error: BaseException) -> None:
-        """Fail all futures with `error`. The sending thread then cancels the jobs."""
+    def abort(self, error: BaseException) -> int:
+        """Fail all futures with `error`, and return their number. The sending thread then cancels the jobs."""
         with self._lock:
             if self.broken is None:
                 self._aborted_at = time.monotonic()
@@ -272,6 +278,11 @@ class CallQueue:
             self._lock.notify_all()
         for future in futures:
             future.set_exception(error)
+        return len(futures)
+
+    def _break(self, error: BaseException) -> None:
+        """Abort because of a failure, as opposed to the user's wish."""
+        self.failures.add(error, count=self.abort(error))
 
     def join(self) -> None:
         """Wait for the end of a queue that has been closed or aborted. Ctrl-C aborts it."""
@@ -352,14 +363,21 @@ class CallQueue:
         # Popping from the end is cheap, and reversing first keeps the order.
         outcomes.reverse()
         while outcomes:
-            _settle(*outcomes.pop())
+            self._settle(*outcomes.pop())
+
+    def _settle(self, future: Future[Any], outcome: Outcome) -> None:
+        if outcome.has_failed:
+            self.failures.add(outcome.value)
+            future.set_exception(outcome.value)
+        else:
+            future.set_result(outcome.value)
 
     def _run(self, work: Callable[[], None]) -> None:
         warning_origin.set(self._creation_line)
         try:
             work()
         except BaseException as error:
-            self.abort(error)
+            self._break(error)
 
     def _send_all(self) -> None:
         """Run the sending thread: wait for the jobs in `after`, send calls until the queue ends, and clean up."""
@@ -370,7 +388,7 @@ class CallQueue:
                 pass
             self._save_changes()
         except BaseException as error:
-            self.abort(error)
+            self._break(error)
         finally:
             self._has_sent_all.set()
             self._end_jobs()
@@ -508,7 +526,7 @@ class CallQueue:
             if found is None:
                 return None
             if _was_stopped(found.status, self.caller.options.get("max_failures")):
-                self.abort(found.error())
+                self._break(found.error())
                 raise
             if found.status.get("open"):
                 raise
@@ -585,6 +603,7 @@ class CallQueue:
         for _, error, has_failed in outcomes:
             if has_failed and getattr(error, "forge_is_fatal", False):
                 logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=error)
+                self.failures.mark_seen()
                 raise error
         with self._lock:
             # An outcome can arrive before the sending thread has learned its task number and registered its future.
@@ -602,7 +621,3 @@ def _was_stopped(status: dict[str, Any], max_failures: int | None) -> bool:
     if status["state"] == "failed" and status["error"]["code"] == "tasks_failed":
         return max_failures is not None and status["progress"]["failed"] >= max_failures
     return status["state"] in ("failed", "cancelled")
-
-
-def _settle(future: Future[Any], outcome: Outcome) -> None:
-    (future.set_exception if outcome.has_failed else future.set_result)(outcome.value)

@@ -22,6 +22,7 @@ import json
 import math
 import os
 import struct
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
@@ -154,7 +155,8 @@ class Caller:
 
     def describe_process(self, is_executor: bool) -> dict[str, Any]:
         """Return what workers inherit from this process as it is now."""
-        inherited = {"settings": _settings.describe(is_executor)}
+        # Colleagues can read this description, so the script's arguments travel privately, with each call's variables.
+        inherited: dict[str, Any] = {"settings": _settings.describe(is_executor), "argv": list(map(str, sys.argv[:1]))}
         if self.host:
             overridden = {*self.options.get("env", ()), *listed(self.options.get("secrets"))}
             inherited |= self.host.process(overridden, self.folder())
@@ -254,7 +256,7 @@ class Sender:
         self.inputs = self._find_inputs()
         #: The modules that the calls need. The tracker adds to this set while calls are packed.
         self.imported: set[str] = set()
-        self.tracker = Tracker(self.imported, self.inputs, caller.send)
+        self.tracker = Tracker(self.imported, self.inputs, caller.send, sends_arguments=not caller.is_on_this_machine)
         self.packer = Packer(self.tracker, functools.partial(caller.describe_process, is_executor))
         self._shipper = Shipper(transport, is_open=pool_key is not None)
         #: The manifest entries of the inputs, or None until the inputs have been uploaded.

@@ -333,6 +333,8 @@ def _broken_pool_error(what: str, cause: BaseException, is_fatal: bool) -> Excep
 def _adopt_context(work: str) -> None:
     """Set this worker up like the client, from the context file in `work`. Only a worker's first job does this."""
     _read_context(work)
+    sys.argv = list(_context.get("argv", sys.argv))
+    _replica.current.inherited_argv = list(sys.argv)
     shares_clients_disk = "environ" in _context
     if shares_clients_disk:
         _adopt_process(_context)
@@ -362,12 +364,11 @@ def _prepend_import_path(folders: list[str]) -> None:
 
 
 def _adopt_process(client: dict[str, Any]) -> None:
-    """Copy what a forked worker would inherit from the client: its auth key, import path, `argv` and environment."""
+    """Copy what a forked worker would inherit from the client: its auth key, import path and environment."""
     import multiprocessing
 
     multiprocessing.current_process().authkey = bytes.fromhex(client["authkey"]) or os.urandom(32)
     sys.path[2:2] = client["path"]
-    sys.argv = client["argv"]
     for name, value in client["environ"].items():
         if value is None:
             os.environ.pop(name, None)

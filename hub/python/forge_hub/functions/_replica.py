@@ -258,6 +258,8 @@ class Replica:
         self._owner_cache: dict[OwnerKey, Any] = {}
         #: The attribute names of each class that the client has sent, right after its definition was loaded.
         self._defined_attributes: dict[OwnerKey, set[str]] = {}
+        #: The `sys.argv` of a call whose snapshot has none.
+        self.inherited_argv = list(sys.argv)
         #: Unpickles a version of the current job. Set by `install`.
         self._load: Load
 
@@ -435,9 +437,17 @@ class Replica:
 
     def _import_modules(self, snapshot: Snapshot) -> None:
         """Import the missing modules with the client's `sys.argv`, and warn of variables that come out differently."""
+        sys.argv = list(self.inherited_argv)
         if not snapshot["imports"]:
             return
-        sys.argv, hashes = self._load(snapshot["imports"]).value
+        try:
+            sys.argv, hashes = self._load(snapshot["imports"]).value
+        except PermissionError:
+            # A colleague is reproducing this call. Without modules to import, it may well work without the arguments.
+            if snapshot["modules"]:
+                raise
+            print("warning: `sys.argv` lacks the script's arguments, which only its owner can read", file=sys.stderr)
+            return
         missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if missing:
             self._import_afresh(missing)

@@ -39,11 +39,12 @@ class JobOptions(TypedDict, total=False):
         Add the job to your group of this name, which is one row in job lists. See `Client.group`.
     labels : mapping of str to str
     priority : int
-        0 to 9, by default 5. Each step doubles the job's part of its owner's share.
+        Each step doubles the job's part of its owner's share.
     cpus : int
-        CPUs to reserve for each task.
+        CPUs to reserve for each task, by default one.
     memory, disk : int or str
         Memory and disk space to reserve for each task, in bytes or like ``"2G"`` or ``"512MiB"``.
+        On a cluster, your own code gets 1 GiB of memory by default.
     gpu : int, float or str
         A count, a share of one GPU (0.5, 0.25 or 0.125), a model, or ``"MODEL:COUNT:MEMORY"``.
     regions, software : str or sequence of str
@@ -98,7 +99,7 @@ class TaskOptions(JobOptions, total=False):
     Attributes
     ----------
     time_limit : float, str or timedelta
-        How long one call or task may run, by default an hour.
+        How long one call or task may run, in seconds or like ``"2h"``.
     open : bool
         Keep the job open for more tasks, until `TaskJob.close`. See `PythonJob.add` and `CommandJob.add`.
     retries : int

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any, TypeVar
 
+from .._help import with_fields
 from ..files._inputs import PathLike
 from ..jobs import _options
 from ..jobs._job import Job, core_of
@@ -30,6 +31,7 @@ class Kinds:
         #: Returns the job's options, or raises if one does not apply. Tab completion must not trigger that.
         self._options = options
 
+    @with_fields
     def monte_carlo(self, model: str, **fields: Any) -> Job[Estimate]:
         """Start a Monte Carlo simulation, whose result is an `Estimate`.
 
@@ -40,8 +42,8 @@ class Kinds:
             ``bootstrap``.
         **fields
             The model's parameters, and `samples`, `seed`, `antithetic`, `quantiles`, `hist` (bin edges) and the other
-            fields that ``forge submit monte_carlo --help`` lists. Lists may be NumPy arrays.
-            pandas objects, DataArrays and dicts are aligned by their labels.
+            fields that `help` lists. Write a parameter as a keyword of its own, as in ``spot=100``.
+            Lists may be NumPy arrays. pandas objects, DataArrays and dicts are aligned by their labels.
 
         Examples
         --------
@@ -50,6 +52,7 @@ class Kinds:
         fields = self._with_options("monte_carlo", fields)
         return self._started(_kinds.monte_carlo(self._transport, model, fields))
 
+    @with_fields
     def blas(self, A: Any, B: Any = None, *, op: str | None = None, **fields: Any) -> Job[Any]:
         """Start a matrix operation, by default ``A @ B``. Labelled operands are aligned, and label the result.
 
@@ -62,7 +65,7 @@ class Kinds:
             ``gemm``, ``gemv``, ``gemm_batched``, ``syrk`` or ``cholesky``. By default, the operands' dimensions select
             one of the first three.
         **fields
-            `transA`, `alpha`, `C` and the other fields that ``forge submit blas --help`` lists.
+            `transA`, `alpha`, `C` and the other fields that `help` lists.
 
         Examples
         --------
@@ -74,6 +77,7 @@ class Kinds:
         fields = self._with_options("blas", fields)
         return self._started(_kinds.matmul(self._transport, A, B, fields))
 
+    @with_fields
     def climate_pca(self, data: Any, *, dim: Hashable = "time", **fields: Any) -> Job[Any]:
         """Start an empirical orthogonal function (EOF) analysis.
 
@@ -90,8 +94,7 @@ class Kinds:
             The dimension of a DataArray's samples, or for an ensemble two, as in ``("run", "time")``. A dimension such
             as ``member`` or ``realization`` is recognized by itself. ``pc`` has the same dimensions.
         **fields
-            `modes`, `deseasonalize`, `detrend`, `area` and the other fields that ``forge submit climate_pca --help``
-            lists.
+            `modes`, `deseasonalize`, `detrend`, `area` and the other fields that `help` lists.
 
         Examples
         --------
@@ -100,6 +103,7 @@ class Kinds:
         fields = self._with_options("climate_pca", fields)
         return self._started(_kinds.climate_pca(self._transport, data, dim, fields))
 
+    @with_fields
     def cat_model(self, tracks: Any, exposure: Any, **fields: Any) -> Job[Losses]:
         """Start a tropical cyclone catastrophe model, whose result is `Losses`. Reading that needs pandas.
 
@@ -110,11 +114,11 @@ class Kinds:
         exposure : DataFrame or path
             OED locations, or the columns ``lat``, ``lon`` and ``value``.
         **fields
-            `members`, `years_simulated`, `return_periods`, `group_by` and the other fields that
-            ``forge submit cat_model --help`` lists.
+            `members`, `years_simulated`, `return_periods`, `group_by` and the other fields that `help` lists.
         """
         return self._submit("cat_model", tracks=tracks, exposure=exposure, **fields)
 
+    @with_fields
     def ffmpeg(self, input: PathLike, **fields: Any) -> Job[Video]:
         """Start transcoding a video, whose result is a `Video`. Agents need ffmpeg.
 
@@ -122,7 +126,8 @@ class Kinds:
         ----------
         input : path
         **fields
-            `video`, `audio`, `container` and the other fields that ``forge submit ffmpeg --help`` lists.
+            `video`, `audio`, `container` and the other fields that `help` lists. A dotted name stands for nested dicts,
+            so ``video.args.crf`` is ``video={"args": {"crf": 20}}``.
 
         Examples
         --------

@@ -68,7 +68,11 @@ def one_submission() -> Iterator[None]:
 class Tracker:
     """Takes the snapshots of one job or one executor, and adds the modules that they need to `imported`."""
 
-    def __init__(self, imported: set[str], inputs: Inputs, send: Sequence[str | types.ModuleType]) -> None:
+    def __init__(
+        self, imported: set[str], inputs: Inputs, send: Sequence[str | types.ModuleType], sends_arguments: bool
+    ) -> None:
+        #: Whether the workers lack the script's command-line arguments, which only those of `local()` inherit.
+        self.sends_arguments = sends_arguments
         #: False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
         self.tracks_script = True
         self.imported = imported
@@ -117,7 +121,7 @@ class Tracker:
             for names in builder.aliases_of_globals():
                 problem = f"the initializer uses one object through {quote(names)}"
                 warn(f"{problem}, so calls may not see what it changes there; use only one of these names")
-            return builder.snapshot(self.imported, modules)
+            return builder.snapshot(self.imported, modules, self.sends_arguments)
 
     def _pickle_variables(self, uses: Uses) -> tuple[_SnapshotBuilder, list[_imports.Import], dict[Key, Any]]:
         """Pickle what some code needs. Return the builder, the reachable modules, and their changed variables.
@@ -250,7 +254,7 @@ class _CachedSnapshot:
         self._initial_import_state = self._import_state()
         #: The latest submission that has used this snapshot. See `one_submission`.
         self.submission: object = None
-        self.snapshot = builder.snapshot(tracker.imported, modules)
+        self.snapshot = builder.snapshot(tracker.imported, modules, tracker.sends_arguments)
         self._digest = self._reliable_digest(builder, changes)
 
     def _reliable_digest(self, builder: _SnapshotBuilder, changes: dict[Key, Any]) -> Digest | None:
@@ -452,7 +456,7 @@ class _SnapshotBuilder:
         what = f"the variable `{self.label(next(iter(variables)))}`"
         return _variables.pack(variables, what, self._origins, self._inputs)
 
-    def snapshot(self, imported: set[str], examined: list[_imports.Import]) -> Snapshot | None:
+    def snapshot(self, imported: set[str], examined: list[_imports.Import], sends_arguments: bool) -> Snapshot | None:
         """Return the snapshot, or None if it is empty. `examined` are the modules that were searched for changes."""
         versions = self._versions()
         values = self._values()
@@ -460,7 +464,9 @@ class _SnapshotBuilder:
         private = {version for key, version in versions.items() if _replica.is_imported(key)}
         modules = _imports.epoch.reachable(imported)
         imports_user_code = modules or any(map(_imports.is_unimported_local, imported))
-        import_checks = _pickle_import_checks(modules) if imports_user_code else None
+        # Every worker knows the script's name, so a script without arguments is spared this upload.
+        has_arguments_to_send = sends_arguments and len(sys.argv) > 1
+        import_checks = _pickle_import_checks(modules) if imports_user_code or has_arguments_to_send else None
         if import_checks:
             values.append(import_checks)
             private.add(import_checks.version)
