@@ -40,17 +40,21 @@ SLOW = {
 PROGRAMS = {
     str(ROOT / "README.md"): ["curl", "jq"],
     "audit.md": ["jq"],
+    "catastrophe.md": ["curl", "jq"],
+    "climate.md": ["curl", "jq"],
     "data.md": ["curl", "weed"],
     "files.md": ["make"],
     "integrating.md": ["curl", "jq"],
     "jobs.md": ["curl"],
+    "matrices.md": ["curl", "jq"],
+    "monte-carlo.md": ["curl", "jq"],
     "provider.md": ["jq"],
     "rest.md": ["curl", "jq"],
     "reproducing.md": ["gdb"],
     "snakemake.md": ["snakemake"],
     "software.md": ["micromamba"],
     "sweeps.md": ["ffmpeg"],
-    "video.md": ["ffmpeg"],
+    "video.md": ["curl", "ffmpeg", "jq"],
 }
 ON_A_CLUSTER = """
 import forge_hub, os
@@ -173,6 +177,26 @@ def test_blocks_that_do_not_run_are_well_formed() -> None:
             elif "skip" in block.directives:
                 script = "\n".join(command for command, _ in block.steps())
                 assert subprocess.run(["bash", "-n", "-c", script]).returncode == 0, place
+
+
+def test_python_examples_pass_a_type_check(tmp_path: Path) -> None:
+    """A page's blocks form one script, as they do when they run. Its line numbers are those of the page."""
+    for page in PAGES:
+        scripts: dict[str, list[str]] = {}
+        for block in blocks(page.read_text()):
+            if block.language == "python":
+                lines = scripts.setdefault(block.file or "page.py", [])
+                lines += [""] * (block.line - len(lines)) + block.text.splitlines()
+        for file, lines in scripts.items():
+            module = re.sub(r"\W", "_", f"{name(page)}_{file.removesuffix('.py')}")
+            (tmp_path / f"{module}.py").write_text("\n".join(lines))
+    # Without this, most of the time would go into the sources of libraries that have no bearing on our own types.
+    untyped = "dask.*,IPython.*,matplotlib.*,xarray.*"
+    (tmp_path / "mypy.ini").write_text(f"[mypy]\n[mypy-{untyped}]\nfollow_imports = skip\n")
+    command = [sys.executable, "-m", "mypy", "--ignore-missing-imports", "--follow-imports=silent", "."]
+    variables = os.environ | {"MYPYPATH": str(ROOT / "hub/python")}
+    checked = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
 def test_commands_in_documents_and_messages_exist() -> None:
