@@ -100,11 +100,12 @@ fn assign_work(d: &mut Decider<'_>) {
     // An agent that has reconnected gets its running attempts back before the queue can give those tasks to another.
     task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
-        d.step(Step::Preemption, scheduling::entitled::serve);
+        let assign_checks = |d: &mut Decider<'_>| d.step(Step::SpotChecks, builtin::verifiers::assign_spot_checks);
+        d.step(Step::Preemption, |d| scheduling::entitled::serve(d, assign_checks));
         // Spot checks and speculative attempts have no place in the queue. `serve_queue` runs this closure before it
         // assigns any shard for the first time, so that new work cannot starve them.
         scheduling::serve::serve_queue(d, |d| {
-            d.step(Step::SpotChecks, builtin::verifiers::assign_spot_checks);
+            assign_checks(d);
             d.step(Step::Recalls, recall::requeue_recalled);
             d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
         });
@@ -115,7 +116,7 @@ fn assign_work(d: &mut Decider<'_>) {
     d.step(Step::Moves, scheduling::moves::move_unstarted_tasks);
     d.step(Step::Pools, super::pools::decide);
     // This follows the pools, so that no task is stopped for work that is about to get a new machine.
-    d.step(Step::Preemption, scheduling::preemption::preempt);
+    d.step(Step::Preemption, |d| scheduling::preemption::preempt(d, builtin::verifiers::awaited_by));
     payments::forfeit_holdback(d);
 }
 

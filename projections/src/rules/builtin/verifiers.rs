@@ -146,6 +146,19 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
     pending.flush(d);
 }
 
+/// Returns the connected agents of which any one would get a waiting check, if it had room.
+pub fn awaited_by(world: &World, check: &SpotCheck) -> Vec<AgentId> {
+    let mut eligibility = Eligibility::of(world, check);
+    // As in `choose`, a required check settles for an agent that is not fresh only if there is no other.
+    eligibility.wants_fresh = check.is_required;
+    if !world.agents.connected().any(|id| eligibility.allows(id)) {
+        eligibility.wants_fresh = false;
+    }
+    let awaits_anchor = eligibility.awaits_anchor();
+    let is_awaited = |id: &AgentId| eligibility.allows(*id) && (!awaits_anchor || world.agents[*id].anchor);
+    world.agents.connected().filter(is_awaited).collect()
+}
+
 /// Decides which agents may carry out a spot check.
 pub(in crate::rules) struct Eligibility<'w> {
     world: &'w World,

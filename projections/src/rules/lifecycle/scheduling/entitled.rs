@@ -11,8 +11,8 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Resources};
 
 /// Gives the resources of preempted tasks to the jobs for which they were freed, and then serves the people who are
-/// below their share.
-pub fn serve(d: &mut Decider<'_>) {
+/// below their share. `assign_checks` assigns the waiting spot checks, for which tasks may have been stopped too.
+pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>)) {
     for (agent, job) in Vec::from(d.world.scheduler.vacated()) {
         serve_one(d, job, agent);
     }
@@ -24,6 +24,10 @@ pub fn serve(d: &mut Decider<'_>) {
     if world.scheduler.preemptions().after.is_none() || !world.scheduler.fleet().any_ready() || !is_contested(world) {
         return;
     }
+    // A preempted task would otherwise get its resources back first, because retries come before checks.
+    assign_checks(d);
+
+    let world = &*d.world;
     let backlogs = backlogs(world);
     if backlogs.is_empty() {
         return;

@@ -20,17 +20,20 @@
 //!   little below their share. So a victim must have started before the waiting job became *overdue*. Whatever started
 //!   later got resources that this job could not use, or was not owed. Each job has only so many possible victims.
 //!
+//! A job that has computed all of its shards may still wait for a spot check. Tasks are then stopped for that check in
+//! the same way, on an agent that may carry it out.
+//!
 //! A victim may be larger than the task that it makes room for. Each batch works out again which further tasks will fit
 //! into what is left over, and looks for more victims only for the rest.
 
 use super::shares::{Amount, Backlog, Person, Shares, backlogs, is_contested};
 use super::{objections, revoke};
-use crate::demand::Demand;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::decider::Decider;
 use crate::rules::lifecycle::scheduling::assign::startable_count;
 use crate::scheduler::{Grant, PreemptionOrder};
+use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,6 +48,9 @@ use forge_event::{
 const SEARCHES_MAX: usize = 16;
 /// The time that a victim gets beyond its grace period, to begin its final upload.
 const STOPPING_TIME_MAX: DurationMs = DurationMs(600_000);
+
+/// Returns the agents for which a spot check is waiting. Only the rules for built-in kinds know who may verify what.
+pub type Verifiers = fn(&World, &SpotCheck) -> Vec<AgentId>;
 
 /// A lease that takes up part of an agent.
 #[derive(Clone, Copy)]
@@ -120,6 +126,7 @@ impl Room {
 /// Works out which tasks to stop, without changing the state.
 struct Planner<'w> {
     world: &'w World,
+    verifiers: Verifiers,
     shares: Shares,
     /// The agents on which tasks are being stopped, including the waiting tasks that will take their place.
     rooms: BTreeMap<AgentId, Room>,
@@ -130,9 +137,10 @@ struct Planner<'w> {
 }
 
 impl<'w> Planner<'w> {
-    fn new(world: &'w World, backlogs: &[Backlog<'_>]) -> Planner<'w> {
+    fn new(world: &'w World, backlogs: &[Backlog<'_>], verifiers: Verifiers) -> Planner<'w> {
         let mut planner = Planner {
             world,
+            verifiers,
             shares: Shares::of(world, backlogs),
             rooms: BTreeMap::new(),
             promised_counts: BTreeMap::new(),
@@ -168,7 +176,7 @@ impl<'w> Planner<'w> {
             return true;
         }
         let claimant = Claimant { person, overdue_at };
-        let agents = usable_agents(self.world, job, demand);
+        let agents = usable_agents(self.world, backlog, self.verifiers);
         loop {
             // Use the room that is being made already.
             for (agent, needed) in &agents {
@@ -315,23 +323,25 @@ fn may_stop(world: &World, grant: &Grant, lease: LeaseId) -> bool {
         && !scheduler.preemptions().is_ordered(lease)
 }
 
-/// Returns the agents that could take a job's next shard if they had room, and that can stop a single task. Each comes
-/// with what the shard would need there.
-fn usable_agents(world: &World, id: JobId, demand: &Demand) -> Vec<(AgentId, Resources)> {
+/// Returns the agents that could take a job's next shard or check if they had room, and that can stop a single task.
+/// Each comes with what the shard would need there.
+fn usable_agents(world: &World, backlog: &Backlog<'_>, verifiers: Verifiers) -> Vec<(AgentId, Resources)> {
+    let Backlog { job, ref demand, check, .. } = *backlog;
     let fleet = world.scheduler.fleet();
-    let shard = world.scheduler.work(id).and_then(|work| work.next_shard()).expect("the job has a backlog");
-    let objection_to = objections::objections(world, (id, shard), demand);
+    let suitable = if let Some(check) = check {
+        verifiers(world, check)
+    } else {
+        let shard = world.scheduler.work(job).and_then(|work| work.next_shard()).expect("the job has a backlog");
+        let objection_to = objections::objections(world, (job, shard), demand);
+        candidates_for(world, Cow::Borrowed(demand)).filter(|agent| objection_to(*agent).is_none()).collect()
+    };
     let is_usable = |&agent: &AgentId| {
         let features = &world.agents[agent].capabilities.features;
         features.as_ref().is_some_and(|features| features.contains(Features::PREEMPT))
             && fleet[agent].leases_left(demand.consent.is_some()) > 0
             && fleet[agent].shortage.is_none()
-            && objection_to(agent).is_none()
     };
-    candidates_for(world, Cow::Borrowed(demand))
-        .filter(is_usable)
-        .map(|agent| (agent, fleet[agent].needed_for(demand)))
-        .collect()
+    suitable.into_iter().filter(is_usable).map(|agent| (agent, fleet[agent].needed_for(demand))).collect()
 }
 
 /// Returns up to `count_max` of a job's next shards that could start at once, and that have the same demand.
@@ -341,6 +351,9 @@ fn startable_shards(world: &World, backlog: &Backlog<'_>, count_max: u64) -> Vec
     // A pool's machine is about to arrive, which is better than losing work.
     if count_max == 0 || world.pools_for(&backlog.demand).any(|pool| pool.is_live() && pool.pending_count > 0) {
         return VecDeque::new();
+    }
+    if let Some(check) = backlog.check {
+        return VecDeque::from([check.result.lease.shard]);
     }
     let count_max =
         count_max.min(backlog.count).min(startable_count(world, backlog.job)).min(world.scheduler.starts_left(job));
@@ -352,11 +365,12 @@ fn startable_shards(world: &World, backlog: &Backlog<'_>, count_max: u64) -> Vec
 
 /// Returns when a job has waited for `after`, but not before preemption was turned on.
 ///
-/// The wait is that of the job's untouched shards or, if it has none, of its oldest retry.
-fn overdue_at(world: &World, job: JobId, after: DurationMs) -> Elapsed {
-    let work = world.scheduler.work(job).expect("the job has a backlog");
-    let waiting_since = match work.next_shard().and_then(|shard| work.wait(shard)) {
-        Some(retry) if work.untouched().shard_count() == 0 => retry.ready_at.max(work.queued_since),
+/// The wait is that of the job's untouched shards or, if it has none, of its oldest retry or spot check.
+fn overdue_at(world: &World, backlog: &Backlog<'_>, after: DurationMs) -> Elapsed {
+    let work = world.scheduler.work(backlog.job).expect("the job has a backlog");
+    let waiting_since = match (backlog.check, work.next_shard().and_then(|shard| work.wait(shard))) {
+        (Some(check), _) => check.ready_at.expect("the check is waiting"),
+        (None, Some(retry)) if work.untouched().shard_count() == 0 => retry.ready_at.max(work.queued_since),
         _ => work.queued_since,
     };
     waiting_since.after(after).max(world.scheduler.preemptions().set_at)
@@ -364,13 +378,13 @@ fn overdue_at(world: &World, job: JobId, after: DurationMs) -> Elapsed {
 
 /// Orders tasks to stop for the people who have waited too long below their share. Call it after everything that fits
 /// has been assigned.
-pub fn preempt(d: &mut Decider<'_>) {
+pub fn preempt(d: &mut Decider<'_>, verifiers: Verifiers) {
     let world = &*d.world;
     let Some(after) = world.scheduler.preemptions().after.filter(|_| is_contested(world)) else { return };
     let backlogs = backlogs(world);
     let mut overdue = Vec::new();
     for backlog in &backlogs {
-        let due = overdue_at(world, backlog.job, after);
+        let due = overdue_at(world, backlog, after);
         if due <= world.elapsed() {
             overdue.push((backlog, due));
         } else {
@@ -382,12 +396,13 @@ pub fn preempt(d: &mut Decider<'_>) {
     }
     overdue.sort_by_cached_key(|(backlog, _)| world.scheduler.queue().position_of(backlog.job));
 
-    let mut planner = Planner::new(world, &backlogs);
+    let mut planner = Planner::new(world, &backlogs, verifiers);
     // A search that has failed would fail again for the same person's jobs with that demand, unless they have become
     // overdue later and so have more possible victims.
     let mut failed_searches = BTreeMap::new();
     for (backlog, due) in overdue {
-        let key = (backlog.person, &backlog.demand);
+        // Each spot check has its own verifiers, so its search says nothing about another.
+        let key = (backlog.person, &backlog.demand, backlog.check.map(|_| backlog.job));
         if failed_searches.get(&key).is_none_or(|tried| due > *tried) && !planner.make_room(backlog, due) {
             failed_searches.insert(key, due);
         }
@@ -404,8 +419,8 @@ pub fn preempt(d: &mut Decider<'_>) {
 pub fn could_make_room(world: &World, job: JobId) -> bool {
     let backlogs = backlogs(world);
     let Some(backlog) = backlogs.iter().find(|backlog| backlog.job == job) else { return false };
-    let mut planner = Planner { searches_left: 1, ..Planner::new(world, &backlogs) };
-    let due = world.scheduler.preemptions().after.map(|after| overdue_at(world, job, after));
+    let mut planner = Planner { searches_left: 1, ..Planner::new(world, &backlogs, |_, _| Vec::new()) };
+    let due = world.scheduler.preemptions().after.map(|after| overdue_at(world, backlog, after));
     planner.make_room(backlog, due.unwrap_or(world.elapsed()));
     !planner.orders.is_empty()
 }

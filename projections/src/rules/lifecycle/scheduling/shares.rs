@@ -25,6 +25,7 @@
 use crate::demand::{Demand, Sharing};
 use crate::rules::base::candidates::candidates_for;
 use crate::rules::base::jobs::startable_shards;
+use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
@@ -65,6 +66,8 @@ pub struct Backlog<'w> {
     /// What the next shard needs. The others are assumed to need the same.
     pub demand: Cow<'w, Demand>,
     pub count: u64,
+    /// If the job has no shard left to start, and waits for a spot check instead, the oldest such check.
+    pub check: Option<&'w SpotCheck>,
 }
 
 /// Returns the backlog of each job that has one, and that a connected agent could run.
@@ -72,8 +75,11 @@ pub fn backlogs(world: &World) -> Vec<Backlog<'_>> {
     let mut is_runnable: BTreeMap<Cow<'_, Demand>, bool> = BTreeMap::new();
     let mut backlogs = Vec::new();
     for (id, work) in world.scheduler.all_work().filter(|(_, work)| !work.is_paused) {
-        let Some(shard) = work.next_shard() else { continue };
         let job = &world.jobs[id];
+        let Some(shard) = work.next_shard() else {
+            backlogs.extend(backlog_of_checks(world, id));
+            continue;
+        };
         let demand = work.demand(job, shard);
         // Retries count towards the project's quota already.
         let untouched_count = work.untouched().shard_count().min(startable_shards(world, job.project()));
@@ -81,10 +87,22 @@ pub fn backlogs(world: &World) -> Vec<Backlog<'_>> {
         let has_agent = || candidates_for(world, demand.clone()).next().is_some();
         if count > 0 && *is_runnable.entry(demand.clone()).or_insert_with(has_agent) {
             let person = world.scheduler.queue().person_of(id).expect("the job is admitted");
-            backlogs.push(Backlog { job: id, person, demand, count });
+            backlogs.push(Backlog { job: id, person, demand, count, check: None });
         }
     }
     backlogs
+}
+
+/// Returns a job's oldest spot check that no agent is working on, as a backlog of one shard.
+///
+/// A job does not end before its checks, and those need an agent other than the one that has computed the result. If
+/// they were not owed a share too, a job could compute everything and then wait for as long as others' tasks run.
+fn backlog_of_checks(world: &World, id: JobId) -> Option<Backlog<'_>> {
+    let waiting = world.verification.spot_checks().of_job(id).filter(|(_, check)| check.ready_at.is_some());
+    let (shard, check) = waiting.min_by_key(|(_, check)| check.ready_at)?;
+    let demand = world.scheduler.work(id)?.demand(&world.jobs[id], shard);
+    let person = world.scheduler.queue().person_of(id)?;
+    Some(Backlog { job: id, person, demand, count: 1, check: Some(check) })
 }
 
 /// Returns whether holdings can be unfair in a way that the queue does not soon correct: several people have jobs, and
@@ -144,7 +162,9 @@ impl Shares {
     /// Returns how much of what is free the waiting shards could use now.
     fn usable_free_amount(&self, world: &World, backlogs: &[Backlog<'_>]) -> Amount {
         let fleet = world.scheduler.fleet();
-        let mut demands = Vec::from_iter(backlogs.iter().map(|backlog| &*backlog.demand));
+        // A spot check waits only if nothing is free on the agents that may carry it out.
+        let of_shards = backlogs.iter().filter(|backlog| backlog.check.is_none());
+        let mut demands = Vec::from_iter(of_shards.map(|backlog| &*backlog.demand));
         demands.sort_unstable();
         demands.dedup();
         let usable_on = |agent: AgentId| {
