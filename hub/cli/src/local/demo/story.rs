@@ -199,13 +199,21 @@ impl Story<'_> {
         Ok(job)
     }
 
-    /// Checks that the dishonest agent was proven wrong and removed, unless it never returned a result.
+    /// Checks that the dishonest agent was removed or at least quarantined, unless it never returned a result.
     async fn catch_dishonest_agent(&mut self, client: &Client, job: &Job, id: &str) -> Result<()> {
         self.narrator.step("The dishonest agent is caught");
         self.narrator.say("Meanwhile, the hub spot-checked random shards: it had them computed again by other agents.");
         let agent: Agent = client.get(&format!("/v1/agents/{id}")).await?;
         if agent.accepted == 0 {
             self.narrator.say(&format!("But the job was too small for {id} to return a result."));
+            return Ok(());
+        }
+        // Proof takes a third agent, and a small job can end while the others are still looking for the new leader.
+        if agent.trust_level == TrustLevel::Quarantined {
+            self.figures.caught = true;
+            self.narrator
+                .say(&format!("The anchor and {id} had different results, and no third agent answered in time."));
+            self.narrator.say(&format!("The hub quarantined {id}, and had its shards computed again by other agents."));
             return Ok(());
         }
         let proofs: Page<LogEntry> =
