@@ -46,6 +46,8 @@ def test_colleague_gets_her_share_and_the_stopped_task_resumes(team):
     outcomes = sorted([attempt["outcome"] for attempt in task] for task in attempts)
     assert outcomes == [[], ["preempted_for_share", "accepted"]]
     assert "resumed saved" in team.forge(f"logs {sweep} --task {0 if attempts[0] else 1}")
-    events = team.get(f"/v1/events?subject={sweep}&type=preemption.ordered")["data"]
-    assert [event["data"]["for_job"] for event in events] == [None], "the claimant may be of another project"
+    orders = f"audit events --subject {sweep} --type preemption.ordered"
+    assert [event["data"]["for_job"] for event in team.json(orders)["data"]] == [waiting]
+    (for_member,) = team.json(orders, variables=ben)["data"]
+    assert for_member["data"]["for_job"] is None, "the claimant may be of another project"
     team.forge(f"cancel {sweep}")

@@ -104,10 +104,20 @@ def test_check_says_what_the_receipt_does_not_cover(lab: Cluster) -> None:
     Path("empty").mkdir()
     assert review(lab, f"receipt.json --ca {lab.ca} --inputs empty").returncode == 9
 
-    for name in ("chosen1", "chosen2"):
-        lab.add_agent(name, "--software chosen")
-    chosen = warnings(lab.forge("run -o id --each n=1 --verify standard --software chosen --stdout x -- echo {n}"))
-    assert "no second provider" in chosen and "software=chosen" in chosen
+
+def test_check_says_that_the_submitter_has_chosen_the_verifiers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with Cluster() as team:
+        team.start_team()
+        for name in ("chosen1", "chosen2"):
+            team.add_agent(name, "--software chosen")
+        job = team.forge("run -o id --each n=1 --verify standard --software chosen --stdout x -- echo {n}")
+        team.forge(f"job receipt {job} receipt.json")
+        done = review(team, f"receipt.json --ca {team.ca}")
+    assert done.returncode == 0
+    assert "no second provider" in done.stderr and "software=chosen" in done.stderr
 
 
 def test_open_job_has_a_receipt_only_at_its_end_which_covers_its_additions(lab: Cluster) -> None:
