@@ -193,7 +193,9 @@ def test_python_examples_pass_a_type_check(tmp_path: Path) -> None:
     # Without this, most of the time would go into the sources of libraries that have no bearing on our own types.
     untyped = "dask.*,IPython.*,matplotlib.*,xarray.*"
     (tmp_path / "mypy.ini").write_text(f"[mypy]\n[mypy-{untyped}]\nfollow_imports = skip\n")
-    command = [sys.executable, "-m", "mypy", "--ignore-missing-imports", "--follow-imports=silent", "."]
+    # A page may show two ways to create `hub`, which have different types.
+    options = ["--ignore-missing-imports", "--follow-imports=silent", "--allow-redefinition"]
+    command = [sys.executable, "-m", "mypy", *options, "."]
     variables = os.environ | {"MYPYPATH": str(ROOT / "hub/python")}
     checked = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout + checked.stderr

@@ -7,7 +7,7 @@ import os
 import re
 import weakref
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from ._runner import Runner, joblib_caller
 from .display import _display
@@ -32,7 +32,6 @@ from .transport._transport import PAGE_ITEMS_MAX, Transport
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
-T = TypeVar("T")
 
 #: The class that decodes the result of each kind. Other kinds return their result document.
 _JOB_CLASSES: dict[str, type[Job[Any]]] = {
@@ -148,11 +147,12 @@ class Client(Runner):
         facts = {"Dashboard": _display.link(self.url, self.url), "Nodes": len(self._transport.link.urls)}
         return _display.card("Forge Hub", facts)
 
-    def put(self, value: T, /) -> Ref[T]:
-        """Return a handle to a snapshot of a value, which each worker loads once and its calls share.
+    def put(self, value: object, /) -> Any:
+        """Return a `Ref`: a handle to a snapshot of a value, which each worker loads once and its calls share.
 
         Pass the handle in place of the value. Calls must not change the value, and its NumPy arrays are read-only. It
-        is kept in a temporary file, and uploaded with the first job that uses it.
+        is kept in a temporary file, and uploaded with the first job that uses it. The same name means the handle here
+        and the value in a call, so a type checker accepts any use of it.
 
         Examples
         --------

@@ -1,6 +1,6 @@
 //! The agent protocol: messages, frames, tokens, and sans-I/O state machines for both sides of a session.
 //!
-//! `README.md` specifies the wire format, for agents written in other languages.
+//! `hub/docs/reference/agent-protocol.md` specifies the wire format, for agents written in other languages.
 #![no_std]
 
 extern crate alloc;
