@@ -29,6 +29,7 @@ class Reply:
 class Rest:
     url: str
     key: str
+    timeout_seconds: float = WAIT_SECONDS_MAX
 
     def open(self, method, path, body=None, headers=None):
         """Return the response unread. A `body` of bytes is sent as a file, text as JSON; anything else is encoded."""
@@ -38,7 +39,7 @@ class Rest:
         headers = {"Authorization": f"Bearer {self.key}", "Content-Type": kind} | (headers or {})
         request = urllib.request.Request(self.url + path, body, headers, method=method)
         try:
-            return urllib.request.urlopen(request, timeout=WAIT_SECONDS_MAX)
+            return urllib.request.urlopen(request, timeout=self.timeout_seconds)
         except urllib.error.HTTPError as error:
             return error
 
