@@ -78,7 +78,8 @@ def request_number(number):
     if number % 3 == 1:
         return {"kind": "null", "spec": {"shards": 10 + number, "sleep_us": 10_000}}
     argv = ["sh", "-c", "seq $0 | sha256sum", "{n}"]
-    return {"kind": "command", "spec": {"argv": argv, "each": {"n": [number, 10 * number, 100 * number]}}}
+    each = [{"name": "n", "values": [number, 10 * number, 100 * number]}]
+    return {"kind": "command", "spec": {"argv": argv, "each": each}}
 
 
 class RestClient(threading.Thread):
@@ -184,7 +185,7 @@ def inject_faults(cluster, client, report):
 def check_results(cluster, client):
     """Compare commands with local runs, and built-in kinds with a new hub that has had no faults."""
     assert [job["state"] for job in client.jobs] == ["succeeded"] * len(client.jobs)
-    listed = cluster.forge(f"jobs --key {client.key} -n 10000 -o id").split()
+    listed = [job["id"] for job in client.send("GET", "/v1/jobs?limit=500").json["data"]]
     assert sorted(listed) == sorted(job["id"] for job in client.jobs), "each request must have made exactly one job"
     with Cluster() as local:
         ready = local.start_dev("--agents 1")
@@ -194,7 +195,7 @@ def check_results(cluster, client):
             if request["kind"] != "command":
                 assert job["result"]["digest"] == hub.run(request)["result"]["digest"], job
                 continue
-            for task, n in enumerate(request["spec"]["each"]["n"]):
+            for task, n in enumerate(request["spec"]["each"][0]["values"]):
                 lines = subprocess.check_output(["seq", str(n)])
                 printed = cluster.forge(f"logs {job['id']} --task {task} --key {client.key}")
                 assert printed == f"{hashlib.sha256(lines).hexdigest()}  -", (job["id"], task, printed)
