@@ -85,7 +85,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
 ///
 /// A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
 /// and too coarsely to be shown.
-pub(super) fn busy_cpus(scheduled: &FleetAgent, cpus: u32) -> u32 {
+pub fn busy_cpus(scheduled: &FleetAgent, cpus: u32) -> u32 {
     scheduled.reserved.cpus.max(scheduled.leases).min(cpus)
 }
 

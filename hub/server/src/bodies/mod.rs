@@ -15,7 +15,7 @@ mod usage;
 mod verification;
 
 pub use agent::{
-    agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, outvoted_in, provider,
+    agent, agent_for_member, agent_for_operator, agent_summary, busy_cpus, enrolment, is_slow, outvoted_in, provider,
 };
 pub use cluster::{outages, payout, prices, retention, scheduling, verification_settings};
 pub use cluster_summary::cluster_summary;

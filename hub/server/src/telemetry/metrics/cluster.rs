@@ -1,6 +1,7 @@
 //! Gauges derived from the replicated state: jobs, queue, agents and ledger. Identical on every node.
 
 use super::readings::Readings;
+use crate::bodies::busy_cpus;
 use crate::handle::Hub;
 use crate::retired::RetiredJobs;
 use forge_event::TrustLevel;
@@ -147,7 +148,7 @@ impl Counts {
                 }
                 self.cpus += u64::from(session.cpus);
                 self.busy_cpus +=
-                    u64::from(if session.draining { session.cpus } else { worker.leases.min(session.cpus) });
+                    u64::from(if session.draining { session.cpus } else { busy_cpus(worker, session.cpus) });
             }
         }
     }
