@@ -13,17 +13,21 @@ jobs:
     name: ${{ matrix.parts }}
     strategy:
       fail-fast: false
-      # Parts that share a build share a job. `snakemake`, `clone`, `hosts` and `pools` need a prepared machine, the
-      # benchmarks an idle one, and the other workflows run `standard` and `packaging`.
+      # Parts that share a build share a job. `standard` runs for every change, and the steps for a release in
+      # hub/docs/contributing.md list the parts that a hosted runner cannot do.
       matrix:
         parts:
           - slow-tests portability oracles
-          - demo openapi browser manual programs liars
-          - peers python-versions python-state
-          - simulation durability hub-faults long-shards
-          - upgrade outages soak
+          - demo openapi agents browser manual
+          - system snakemake
+          - python
+          - simulation long-shards
+          - fault-modes
+          - upgrade outages together soak
           - planted-bugs
           - fuzz
+          - packaging
+          - clone
     runs-on: ubuntu-latest
     timeout-minutes: 330
     # With CI=true no test is skipped, so the checks need Debian's packages, root and namespaces.
@@ -41,5 +45,11 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install --yes procps python3-venv
+      - run: apt-get update && apt-get install --yes mmdebstrap procps python3-venv
+      - name: Fetch Snakemake's workflows
+        if: contains(matrix.parts, 'snakemake')
+        run: |
+          version=$(sed -n 's/^snakemake==//p' tests/snakemake/requirements.txt)
+          git clone --depth 1 --branch "v$version" https://github.com/snakemake/snakemake /tmp/snakemake
+          echo SNAKEMAKE_SOURCE=/tmp/snakemake >> "$GITHUB_ENV"
       - run: .ci/full ${{ matrix.parts }}

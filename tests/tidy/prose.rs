@@ -34,6 +34,25 @@ fn every_shared_resource_names_a_test() {
     assert_none(violations);
 }
 
+/// A check that nobody runs soon stops working.
+#[test]
+fn every_full_check_is_scheduled_or_a_step_of_the_release() {
+    let text_of = |path| &TREE.file(path).expect("the file exists").text;
+    let (_, rest) = text_of(".ci/full").split_once("correctness=(").expect("the script lists its parts");
+    let (parts, _) = rest.split_once(')').expect("the list ends");
+    let list_items = text_of(".github/workflows/full.yml").lines().filter_map(|line| line.trim().strip_prefix("- "));
+    let scheduled = Vec::from_iter(list_items.filter(|item| !item.contains(':')).flat_map(str::split_whitespace));
+    let (_, release_steps) =
+        text_of("hub/docs/contributing.md").split_once("## Making a release").expect("the guide has this section");
+
+    // `standard` is `.ci/run`, which every change has to pass.
+    let is_run = |part: &&str| {
+        *part == "standard" || scheduled.contains(part) || release_steps.contains(&format!("`.ci/full {part}`"))
+    };
+    let forgotten = parts.split_whitespace().filter(|part| !is_run(part));
+    assert_none(forgotten.map(|part| Violation::of(".ci/full", format!("nothing runs the part `{part}`"))).collect());
+}
+
 #[test]
 fn relative_links_resolve() {
     let mut violations = Vec::new();
