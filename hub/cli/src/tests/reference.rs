@@ -35,8 +35,13 @@ fn problem_codes_are_up_to_date() {
     for code in Code::ALL {
         let exit = Failure::from(Problem::new(*code, "")).exit;
         let retry = if code.retryable() { " ↻" } else { "" };
-        writeln!(table, "| `{}`{retry} | {} | {exit} | {} |", code.name(), code.status(), code.title())
+        let name = code.name();
+        writeln!(table, "| [`{name}`](#{name}){retry} | {} | {exit} | {} |", code.status(), code.title())
             .expect("a string");
+    }
+    table.push_str("\n## Causes and remedies\n");
+    for code in Code::ALL {
+        write!(table, "\n### {}\n\n> {}\n\n{}\n", code.name(), code.example(), code.page()).expect("a string");
     }
     check("errors.md", &table);
 }

@@ -60,7 +60,7 @@ codes! {
         "This hub does not support the job kind in `kind`. `suggestions` has the closest match."
         "#/kind: unknown job kind `monte_calro`";
     UnknownModel "unknown_model" 422 no "Unknown model"
-        "The job kind does not support the model in `spec.model`."
+        "`spec.model` is misspelt, or names a model that is not built in. `detail` lists the built-in ones. Choose one of them, or run your own model as a Python function or a program."
         "#/spec/model: unknown model `american`";
     DigestMismatch "digest_mismatch" 422 no "Checksum mismatch"
         "A blob is addressed by the BLAKE3 digest of its contents, and the uploaded data has a different digest. Nothing was stored. Hash the file again and repeat the upload."
@@ -81,16 +81,16 @@ codes! {
         "The output container does not support one of the selected codecs. Choose a different container or codec."
         "#/spec/video/codec: webm does not support ffv1";
     NotSupported "not_supported" 422 no "Not supported"
-        "The request is well-formed, but this node cannot serve it. `detail` names the missing capability."
+        "The request is well-formed, but this node cannot serve it. `detail` names the missing capability. Try another node, or ask the operator."
         "this node has no blob storage";
     TooLargeInline "too_large_inline" 422 no "Inline size limit exceeded"
         "Specs and shard results are stored in the log and are limited to 64 KiB each. Upload large inputs as blobs, or split the job."
         "#/spec: the spec is 91,204 bytes; the limit is 65,536";
     Unauthenticated "unauthenticated" 401 no "Missing or invalid API key"
-        "Send `Authorization: Bearer fk_…`. The key may be mistyped, revoked or expired, or it may belong to another cluster."
+        "The request has no API key, or the key is mistyped, revoked, expired or from another cluster. Send `Authorization: Bearer fk_…`. If your key has been revoked or has expired, ask an administrator of your project for a new one."
         "API key k9 has been revoked";
     Forbidden "forbidden" 403 no "Permission denied"
-        "The API key is valid but lacks a scope, its user is not an administrator, or the object is someone else's. `detail` says which."
+        "The API key is valid but lacks a scope, its user is not an administrator, or the object is someone else's. `detail` says which. Use a key with that scope, or ask an administrator of the project."
         "this API key may not submit a job: it needs the scope `jobs:write`";
     EnrolmentSpent "enrolment_spent" 403 no "Enrolment token already used"
         "The token has enrolled as many agents as it allows. Create a new one with `forge invite --provider`, and add `--reusable` for a fleet."
@@ -99,16 +99,16 @@ codes! {
         "The token has expired, was revoked, or belongs to another cluster. Create a new one with `forge invite --provider` or `forge invite --node`."
         "the token is expired, revoked or unknown; request a new one";
     NotFound "not_found" 404 no "Not found"
-        "The object does not exist, or it belongs to a project that this key cannot access. The two cases are deliberately indistinguishable."
+        "The object does not exist, has been deleted, or belongs to a project that this key cannot access. The hub gives the same answer in each case, so that nobody can discover the objects of other projects. Check the ID, and that you are using the key of the right project and cluster."
         "job j1842 not found";
     NotYetCreated "not_yet_created" 404 no "Not yet created"
-        "The object was created after the point in time requested with `?at=`."
+        "The object was created after the point in time requested with `?at=`. Ask for a later point, or leave out `at` to read the present state."
         "job j1842 not found as of event 1200; it was created later";
     PointInTimeUnsupported "point_in_time_unsupported" 400 no "Point-in-time read not supported"
-        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, tasks, blob contents or exports."
+        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, tasks, blob contents or exports. Leave out `at` for those."
         "this operation does not accept `at`";
     MethodNotAllowed "method_not_allowed" 405 no "Method not allowed"
-        "The `Allow` header lists the methods that the resource supports."
+        "The path exists, but not for this HTTP method. Use one of the methods in the response's `Allow` header."
         "/v1/plans supports only POST";
     IdempotencyInFlight "idempotency_in_flight" 409 yes "Request already in progress"
         "A request with this `Idempotency-Key` is still being processed, so its outcome is unknown. Retry with the same key after `Retry-After`."
@@ -117,13 +117,13 @@ codes! {
         "The hub would now split the job differently from the plan in `expect_plan`. The response includes both digests. Request a new plan and review it."
         "expected plan blake3:41c7…, but the plan is now blake3:90aa…";
     InvalidTransition "invalid_transition" 409 no "Invalid state transition"
-        "The object's current state does not allow this operation. `detail` names the state."
+        "The object's current state does not allow this operation. For example, a job that has succeeded can no longer be cancelled. `detail` names the state. Read the object again to see what has happened to it."
         "cancel: job already succeeded at index 1907";
     NotFinished "not_finished" 409 no "Job not finished"
-        "Wait for the job to finish, for example with `GET /v1/jobs/{id}?wait=60s`, and then request the result again."
+        "The job is still queued or running, so it has no result yet. Wait for it to finish, for example with `GET /v1/jobs/{id}?wait=60s`, and then request the result again."
         "job j1842 is running";
     NoResult "no_result" 409 no "Job has no result"
-        "The job failed or was cancelled. Its `error` field has the reason."
+        "The job failed or was cancelled. Its `error` field has the reason. If it is a job of your own programs, the tasks that succeeded still have their results, and `forge job retry` runs the others again."
         "job j1842 was cancelled: wrong seed";
     QuotaExceeded "quota_exceeded" 409 no "Quota exceeded"
         "The request exceeds the project's available credits, one of its quotas (credits, blobs, accumulator memory or uploads), or the job's own `max_credits`. `detail` has the figures. Reduce the request, raise the limit with `forge project set`, or add credits."
