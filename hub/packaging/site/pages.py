@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[3]
 MANUAL = ROOT / "hub/docs"
 LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?!\w+:)(?P<path>[^)#]+)(?P<anchor>#[^)]*)?\)")
 #: Where the manual's first page turns into a table of contents, which the site has as its navigation instead.
-CONTENTS = "## Tutorials"
+CONTENTS = "## Running jobs"
 #: Keeps a page out of the search, where source files would crowd out the manual.
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 #: The weight of a page in the search, by the first prefix that its path has. Other pages have 1.
@@ -103,9 +103,31 @@ def on_post_page(html, **_):
 
 
 def on_post_build(config):
-    """Add search.js to the theme's search worker, which has no setting for how it matches words."""
-    [worker] = Path(config.site_dir).glob("assets/javascripts/workers/search.*.min.js")
+    site = Path(config.site_dir)
+    # The theme's search worker has no setting for how it matches words, so search.js is added to it.
+    [worker] = site.glob("assets/javascripts/workers/search.*.min.js")
     worker.write_bytes(Path(__file__).with_name("search.js").read_bytes() + worker.read_bytes())
+    write_llms_txt(site)
+
+
+def write_llms_txt(site):
+    """Publish each page as Markdown too, and list the pages in llms.txt, as https://llmstxt.org describes."""
+    for page in MANUAL.rglob("*.md"):
+        copy = site / page.relative_to(MANUAL)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text(re.sub(r"(?m)^ *<!--.*-->\n", "", page.read_text()))
+
+    index = (MANUAL / "README.md").read_text()
+    title, summary, *_ = index.split("\n\n")
+    lines = [title, "", f"> {summary}", "", "## Overview", "", "- [Introduction](README.md)"]
+    for line in index[index.index(CONTENTS) :].splitlines():
+        if line.startswith("## "):
+            lines += ["", line, ""]
+        description = line.split(" | ")[1].removesuffix(" |") if line.startswith("| [") else None
+        for link in LINK.finditer(line):
+            if not link["path"].startswith(".."):
+                lines.append(f"- [{link['text']}]({link['path']})" + (f": {description}" if description else ""))
+    (site / "llms.txt").write_text("\n".join(lines) + "\n")
 
 
 def navigation():
