@@ -42,7 +42,7 @@ endings! {
     Failed = "failed":                         Agent,   Attempts,    Provider, Elsewhere;
     /// The result failed validation.
     Rejected = "rejected":                     Agent,   Attempts,    Provider, Elsewhere;
-    /// The agent stopped reporting on the attempt, or exceeded its allowance.
+    /// The agent stopped reporting on the attempt, or exceeded its timeout.
     Expired = "expired":                       Agent,   Attempts,    Provider, Elsewhere;
     /// The agent reported a preemption after the task had reached their limit.
     PreemptedTooOften = "preempted_too_often": Agent,   Attempts,    Provider, Elsewhere;
