@@ -100,12 +100,15 @@ fn assign_work(d: &mut Decider<'_>) {
     // An agent that has reconnected gets its running attempts back before the queue can give those tasks to another.
     task_leases::restore_interrupted(d);
     d.step(Step::Assignment, |d| {
-        let assign_checks = |d: &mut Decider<'_>| d.step(Step::SpotChecks, builtin::verifiers::assign_spot_checks);
-        d.step(Step::Preemption, |d| scheduling::entitled::serve(d, assign_checks));
+        d.step(Step::Preemption, |d| {
+            scheduling::entitled::serve(d, |d, jobs| {
+                d.step(Step::SpotChecks, |d| builtin::verifiers::assign_spot_checks(d, |job| jobs.contains(&job)));
+            });
+        });
         // Spot checks and speculative attempts have no place in the queue. `serve_queue` runs this closure before it
         // assigns any shard for the first time, so that new work cannot starve them.
         scheduling::serve::serve_queue(d, |d| {
-            assign_checks(d);
+            d.step(Step::SpotChecks, |d| builtin::verifiers::assign_spot_checks(d, |_| true));
             d.step(Step::Recalls, recall::requeue_recalled);
             d.step(Step::Speculation, scheduling::stragglers::assign_speculative);
         });

@@ -89,15 +89,15 @@ fn assign_check(
     }
 }
 
-/// Assigns waiting spot checks, and abandons those that no agent can carry out.
-pub fn assign_spot_checks(d: &mut Decider<'_>) {
+/// Assigns the waiting spot checks of the jobs that `is_wanted` selects, and abandons those that no agent can carry out.
+pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool) {
     let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
         d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
     });
     let mut jobs_with_busy_verifiers = BTreeSet::new();
     // Assignments are collected here, so that several can share an event.
     let mut pending = Pending::default();
-    for &(job, shard) in &ready {
+    for &(job, shard) in ready.iter().filter(|(job, _)| is_wanted(*job)) {
         d.working_on(job);
         if !d.may_assign() {
             break;

@@ -6,13 +6,13 @@ use crate::demand::Sharing;
 use crate::rules::base::decider::Decider;
 use crate::scheduler::Withheld;
 use crate::world::World;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use forge_event::{AgentId, Resources};
+use forge_event::{AgentId, JobId, Resources};
 
 /// Gives the resources of preempted tasks to the jobs for which they were freed, and then serves the people who are
-/// below their share. `assign_checks` assigns the waiting spot checks, for which tasks may have been stopped too.
-pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>)) {
+/// below their share. `assign_checks` assigns the waiting spot checks of some jobs.
+pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &BTreeSet<JobId>)) {
     for (agent, job) in Vec::from(d.world.scheduler.vacated()) {
         serve_one(d, job, agent);
     }
@@ -24,16 +24,19 @@ pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>)) 
     if world.scheduler.preemptions().after.is_none() || !world.scheduler.fleet().any_ready() || !is_contested(world) {
         return;
     }
-    // A preempted task would otherwise get its resources back first, because retries come before checks.
-    assign_checks(d);
-
-    let world = &*d.world;
     let backlogs = backlogs(world);
     if backlogs.is_empty() {
         return;
     }
     let mut shares = Shares::of(world, &backlogs);
     let short_work = short_work(&backlogs, &shares);
+    // Checks come after retries in the queue, so a task that was stopped for one would get its resources back.
+    let is_owed_a_check =
+        |it: &&Backlog<'_>| it.check.is_some() && shares.owed_count(it.person, it.demand.resources()) > 0;
+    let jobs_owed_a_check = BTreeSet::from_iter(backlogs.iter().filter(is_owed_a_check).map(|backlog| backlog.job));
+    if !jobs_owed_a_check.is_empty() {
+        assign_checks(d, &jobs_owed_a_check);
+    }
     serve_below_share(d, &mut shares);
     for agent in agents_for_short_work(&d.world, short_work, &shares) {
         d.withheld.insert(agent, Withheld::Entirely);
