@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 /// How long an idle process is kept: long enough to edit a cell of a notebook and run it again.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// The CPU time that an idle process may use between two sweeps. It has no CPU reserved, and nobody pays for it.
-const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100);
+/// The processes of [`WARM_CLIENTS_MAX`] clients can together use a tenth of the agent's CPUs.
+const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100 / WARM_CLIENTS_MAX as u64);
 /// Thread pools spin for a moment after their last work, so the limit applies only after this time.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const MEASURE_DEADLINE: Duration = Duration::from_secs(5);
