@@ -19,9 +19,8 @@ use std::ffi::OsString;
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -135,20 +134,12 @@ async fn deliver(command: &[OsString], event: &Body<LogEntry>) -> Result<(), Fai
     }
 }
 
+/// Runs the command with `input` on its stdin.
 async fn run_once(command: &[OsString], input: &str) -> std::io::Result<ExitStatus> {
-    let mut program = tokio::process::Command::new(&command[0]);
-    let mut child = program.args(&command[1..]).stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
-    let mut stdin = child.stdin.take().expect("stdin is a pipe");
-    let feed = async move {
-        // A command need not read its input, so only its exit status counts.
-        let _ = stdin.write_all(input.as_bytes()).await;
-        drop(stdin);
-        std::future::pending().await
-    };
-    tokio::select! { biased;
-        status = child.wait() => status,
-        never = feed => never,
-    }
+    // With a pipe, the command would get no event, or part of one, if this process were killed just after starting it.
+    let stdin = tempfile::tempfile()?;
+    stdin.write_all_at(input.as_bytes(), 0)?;
+    tokio::process::Command::new(&command[0]).args(&command[1..]).stdin(stdin).kill_on_drop(true).spawn()?.wait().await
 }
 
 /// The index of the last handled event, in a file that this process has locked.
