@@ -36,6 +36,7 @@ RELATED = {
     "createKey": ("#/project", "#/provider", "#/scopes"),
     "revokeCredits": ("#/amount",),
     "changeRetention": ("#/retire_after",),
+    "setScheduling": ("#/preempt_after",),
     "transferLeader": ("#/node",),
     "signBlob": ("#/range",),
     "requestPayout": ("#/amount",),
@@ -97,6 +98,11 @@ def before_call(ctx, case, kwargs):
         case.path_parameters.update({name: value for name, value in known.items() if name in case.path_parameters})
     if case.query and case.meta and case.meta.generation.mode.is_positive:
         case.query.pop("page_token", None)
+        # The run creates several projects with one name, and the syntax of an ID is described only in words.
+        if "project" in case.query:
+            case.query["project"] = oldest("projects")
+        if operation == "explainAttempt" and "agent" in case.query:
+            case.query["agent"] = oldest("agents")
         if "wait" in case.query:
             case.query["wait"] = "10ms"
             case.query.pop("at", None)  # Mutually exclusive with `wait`, which the schema cannot express.
@@ -108,7 +114,8 @@ def before_call(ctx, case, kwargs):
         case.headers.pop("Upload-Offset", None)
     if case.headers and "Forge-Min-Index" in case.headers and str(case.headers["Forge-Min-Index"]).isdigit():
         # The hub would wait for a later event, and then fail. A number beyond 64 bits is left to be rejected.
-        if int(case.headers["Forge-Min-Index"]) < 2**64:
+        # Schemathesis puts the API key back into a case that has been changed, so change no more than is needed.
+        if 1 < int(case.headers["Forge-Min-Index"]) < 2**64:
             case.headers["Forge-Min-Index"] = "1"
     if operation == "watchJob" and case.path_parameters.get("id") in unfinished_jobs():
         case.path_parameters["id"] = oldest("jobs")  # The stream would not end.
@@ -126,6 +133,14 @@ def after_call(ctx, case, response):
             cancelled.raise_for_status()
 
 
+def is_quoted_out_of_range(body, pointer):
+    """Whether a field is an integer in quotes that is not between 2^53 and 2^64. Its pattern only counts the digits."""
+    value = body
+    for name in pointer.split("/")[1:]:
+        value = value.get(name) if isinstance(value, dict) else None
+    return isinstance(value, str) and value.isdigit() and not 2**53 < int(value) < 2**64
+
+
 @schemathesis.check
 def rejections_are_described(ctx, response, case):
     """A request that matches the description may be rejected only because of a field in RELATED."""
@@ -135,4 +150,5 @@ def rejections_are_described(ctx, response, case):
     faults = [
         fault for fault in response.json()["errors"] if not fault["pointer"].startswith(RELATED.get(operation, ()))
     ]
+    faults = [fault for fault in faults if not is_quoted_out_of_range(case.body, fault["pointer"])]
     assert not faults, f"the description allows a request that the hub rejects: {faults}"

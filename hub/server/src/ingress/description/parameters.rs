@@ -96,6 +96,10 @@ pub fn complete(method: &str, path: &str, operation: &mut Value) {
     for parameter in parameters.iter_mut().filter(|parameter| parameter.get("description").is_none()) {
         parameter["description"] = usual_description(path, parameter["name"].as_str().unwrap_or_default()).into();
     }
+    // An operation that describes `consistency` in its own words still accepts only the usual values.
+    for parameter in parameters.iter_mut().filter(|parameter| parameter["name"] == "consistency") {
+        parameter["schema"] = shared()["consistency"]["schema"].take();
+    }
     if method == "get" && reads_past_states(path) {
         let description = "Read the state as of a log index, date or RFC 3339 timestamp";
         parameters.push(json!({"name": "at", "in": "query", "description": description, "schema": {"type": "string"}}));

@@ -13,6 +13,7 @@ use forge_api::requests::{self, KeyRequest, WantedKey};
 use forge_api::user::{self, AcceptRequest, InvitationRequest};
 use forge_api::{Code, Problem, key};
 use forge_event::{EventIndex, InvitationAccepted, KeyCreated, KeyId, KeyRevoked, Permission, Reach};
+use forge_projections::FieldFault;
 use forge_projections::tenants::Key as KeyRecord;
 use serde_json::Value;
 
@@ -57,7 +58,12 @@ fn check_cluster_key(request: &ApiRequest, key: &KeyCreated) -> Result<(), Probl
             "a key without a project or a user is a cluster key, which only an operator can create",
         )
     } else if key.scopes.is_empty() {
-        Problem::new(Code::InvalidRequest, "a key without a project or a user is a cluster key, which needs `scopes`")
+        Problem::fields(vec![FieldFault {
+            pointer: "/scopes".into(),
+            code: "missing_field".into(),
+            detail: "a key without a project or a user is a cluster key, which needs `scopes`".into(),
+            fix: None,
+        }])
     } else {
         return Ok(());
     };
