@@ -29,7 +29,7 @@ RELATED = {
     "planJob": (*JOB, "#/spec", "#/shard_cells", "#/verify"),
     "changeJob": (*JOB, "#/time_limit"),
     "retryJob": (*JOB, *TASK_OPTIONS, "#/spec", "#/failed_only", "#/from_start"),
-    "inviteUser": ("#/name",),
+    "inviteUser": ("#/name", "#/auditor"),
     "changeUser": ("#/name",),
     "inviteAgent": ("#/provider", "#/anchor"),
     "removeAgent": ("#/refund",),
