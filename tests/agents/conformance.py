@@ -286,7 +286,14 @@ def restart(trial):
     job = trial.start_null(shards=2, seconds=1)
     os.killpg(trial.process.pid, signal.SIGKILL)
     trial.process.wait()
+    session_count = len(trial.events("agent.joined"))
     trial.start_agent()
+    # On a busy machine, the job may have ended before the agent was killed, and then shows nothing.
+    trial.expect(
+        lambda: len(trial.events("agent.joined")) > session_count,
+        "enrolled-hub-4",
+        "the restarted agent has not connected",
+    )
     trial.expect(
         lambda: trial.job(job)["state"] == "succeeded", "enrolled-hub-4", "the restarted agent has not resumed"
     )
