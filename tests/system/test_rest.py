@@ -205,3 +205,11 @@ def test_description_leaves_out_internal_operations(api):
     assert "/v1/pools/poll" in whole["paths"] and "PoolOrders" in whole["components"]["schemas"]
     assert "PoolOrders" not in public["components"]["schemas"]
     assert {operation["x-stability"] for item in public["paths"].values() for operation in item.values()} == {"stable"}
+
+
+def test_scheduling_settings_are_not_replaced_by_a_missing_body(api):
+    path = "/v1/cluster/scheduling"
+    assert api.send("PUT", path, {"preempt_after": "10m"}).status == 200
+    assert api.send("PUT", path).status == 400
+    assert api.get(path).json["preempt_after"] == "10m"
+    assert api.send("PUT", path, {}).json["preempt_after"] is None

@@ -24,7 +24,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     request_body = SchedulingRequest, responses((status = 200, body = Scheduling)),
     security(("key" = ["operate-cluster"])))]
 pub async fn set(request: ApiRequest, body: Body) -> ApiResult {
-    let body = request.json_body_or_empty(body).await?;
+    let body = request.json_body(body).await?;
     let replayed = request.commit(&body, scheduling::read(&body)?).await?.replayed;
     let response = View::present(request.hub()).respond(|world| Ok(bodies::scheduling(world)))?;
     Ok(response::mark_replayed(response, replayed))
