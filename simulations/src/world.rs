@@ -6,7 +6,7 @@ use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
 use crate::node::Cluster;
 use crate::oracle::{Oracle, decode};
-use crate::plan::Plan;
+use crate::plan::{AgentKind, Plan};
 use crate::report::Report;
 use crate::rng::SimRng;
 use crate::trace::Trace;
@@ -138,7 +138,7 @@ async fn run_scenario(
     release.send_replace(true);
     if let Some(faults) = &plan.lasting {
         injector.inject_lasting(faults);
-        if let Err(what) = finish_workload(&mut clients, oracle, LASTING_RESPONSES_TIMEOUT).await {
+        if let Err(what) = finish_workload(plan, &mut clients, oracle, LASTING_RESPONSES_TIMEOUT).await {
             oracle.observe(&Observation::NoProgress { what: format!("{what}, with {faults:?}") });
         }
         injector.heal().await;
@@ -148,7 +148,7 @@ async fn run_scenario(
         tokio::time::sleep(SETTLING_TIME).await;
         settled.observe(&Observation::Settled);
     });
-    finish_workload(&mut clients, oracle, RESPONSES_TIMEOUT).await?;
+    finish_workload(plan, &mut clients, oracle, RESPONSES_TIMEOUT).await?;
     let retired = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |_| plan.retire_after_ms.is_some()));
     retired.await.map_err(|_| "jobs did not retire".to_owned())?;
     if plan.awaits_sweep {
@@ -160,6 +160,7 @@ async fn run_scenario(
 
 /// Waits until every client has had all its responses, and then until every job has ended.
 async fn finish_workload(
+    plan: &Plan,
     clients: &mut JoinSet<()>,
     oracle: &Oracle,
     responses_timeout: Duration,
@@ -171,8 +172,20 @@ async fn finish_workload(
         Ok(())
     });
     answered.await.unwrap_or_else(|_| Err("clients are still waiting for responses".to_owned()))?;
-    let ended = tokio::time::timeout(JOBS_TIMEOUT, until_no_job(oracle, |job| job.ended.is_none()));
+    let ended = tokio::time::timeout(jobs_timeout(plan), until_no_job(oracle, |job| job.ended.is_none()));
     ended.await.map_err(|_| "jobs did not finish".to_owned())
+}
+
+/// Returns how long the jobs may take to finish once the faults are over.
+///
+/// A shard can meet each agent that stalls for ever in turn. The hub waits ten minutes for the first of them, and twice
+/// as long for each further one, in case the shard simply takes that long. [`JOBS_TIMEOUT`] allows for one such agent.
+fn jobs_timeout(plan: &Plan) -> Duration {
+    if !plan.stall_forever {
+        return JOBS_TIMEOUT;
+    }
+    let staller_count = plan.agent_kinds.iter().filter(|kind| **kind == AgentKind::Staller).count() as u32;
+    JOBS_TIMEOUT * 2u32.pow(staller_count.saturating_sub(1))
 }
 
 /// Starts the clients that submit the workload.
