@@ -70,6 +70,15 @@ def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, 
             assert hub.job(name).status()["progress"]["reused"] == 2
 
 
+@pytest.mark.parametrize("recording", ["0.3.0"])
+def test_spending_says_that_it_starts_at_the_upgrade(site: Cluster) -> None:
+    with running_node(site, "n1"):
+        everything = site.run([FORGE, "ledger", "spending"], check=True)
+        later = site.run([FORGE, "ledger", "spending", "--since", "2100-01-01"], check=True)
+    assert "leave out what was spent before the upgrade from release 0.3.0" in everything.stderr
+    assert "leave out" not in later.stderr
+
+
 @pytest.mark.parametrize("recording", IMPORTABLE)
 def test_backup_is_verified_and_restored(site: Cluster, expected: Any) -> None:
     assert site.json("backup verify backups")["head"] == expected["head"]

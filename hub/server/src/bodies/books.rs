@@ -6,6 +6,9 @@ use forge_event::{AgentId, Credits, ProviderId, Timestamp, UserId};
 use forge_projections::World;
 use forge_projections::ledger::{Account, Day, EarningsSums, SpendingSums};
 
+/// The cluster format of release 0.3, which kept no daily totals.
+const FORMAT_WITHOUT_BOOKS: u8 = 3;
+
 /// Returns a provider's rows of daily totals. Several may have the same day and agent.
 pub fn earnings_rows(
     world: &World,
@@ -15,6 +18,19 @@ pub fn earnings_rows(
     let brought_forward = upgrade.map(|previous| (Day::of(previous.at), None, earnings_before_books(world, provider)));
     let brought_forward = brought_forward.filter(|(_, _, sums)| *sums != EarningsSums::default());
     world.ledger.books().earnings(provider).chain(brought_forward)
+}
+
+/// Returns a warning if spending from the day `from` on is incomplete, because release 0.3 kept no daily totals.
+pub fn spending_warning(world: &World, from: Day) -> Option<String> {
+    let upgrade = world.cluster.versions().previous()?;
+    if upgrade.format != FORMAT_WITHOUT_BOOKS || from > Day::of(upgrade.at) {
+        return None;
+    }
+    Some(format!(
+        "these totals leave out what was spent before the upgrade from release {} at {}; for that, list the spending \
+         by job",
+        upgrade.release, upgrade.at
+    ))
 }
 
 /// Returns the part of a provider's lifetime totals that is in no row, because release 0.3 kept no daily totals.

@@ -3,8 +3,10 @@
 use crate::bodies::books;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{ApiError, ApiResult};
+use crate::ingress::response::{ApiError, ApiResult, set_header};
 use axum::extract::Path;
+use axum::http::HeaderName;
+use forge_api::blob::WARNING_HEADER;
 use forge_api::books::{DailyEarnings, HeldEarnings, Spending};
 use forge_api::page::{Page, PageParams};
 use forge_api::{Problem, text};
@@ -89,19 +91,22 @@ pub async fn spending(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let is_by_day = grouping(&request, &["day", "user"])? == "day";
     let period = period(&request)?;
-    request
-        .respond(|world| {
-            let mut rows: BTreeMap<(Option<Day>, Option<UserId>), SpendingSums> = BTreeMap::new();
-            for (day, user, sums) in world.ledger.books().spending(project).filter(|(day, ..)| period.contains(day)) {
-                *rows.entry(if is_by_day { (Some(day), None) } else { (None, user) }).or_default() += sums;
-            }
-            let key =
-                |(day, user): &(Option<Day>, Option<UserId>)| day.map(|day| day.0).or(user.map(|id| id.0)).unwrap_or(0);
-            let page = paging.in_order(rows.iter()).filter(|(row, _)| paging.includes(key(row)));
-            let page = page.map(|(row, sums)| (key(row), books::spending(world, row.0, row.1, sums)));
-            Ok(paging.page_of(page, world.head.events))
-        })
-        .await
+    let view = request.view().await?;
+    let mut response = view.respond(|world| {
+        let mut rows: BTreeMap<(Option<Day>, Option<UserId>), SpendingSums> = BTreeMap::new();
+        for (day, user, sums) in world.ledger.books().spending(project).filter(|(day, ..)| period.contains(day)) {
+            *rows.entry(if is_by_day { (Some(day), None) } else { (None, user) }).or_default() += sums;
+        }
+        let key =
+            |(day, user): &(Option<Day>, Option<UserId>)| day.map(|day| day.0).or(user.map(|id| id.0)).unwrap_or(0);
+        let page = paging.in_order(rows.iter()).filter(|(row, _)| paging.includes(key(row)));
+        let page = page.map(|(row, sums)| (key(row), books::spending(world, row.0, row.1, sums)));
+        Ok(paging.page_of(page, world.head.events))
+    })?;
+    if let Some(warning) = view.read(|world| books::spending_warning(world, period.start)) {
+        set_header(response.headers_mut(), HeaderName::from_static(WARNING_HEADER), &warning);
+    }
+    Ok(response)
 }
 
 fn require_provider(world: &World, id: ProviderId) -> Result<(), Problem> {
