@@ -77,7 +77,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 41] = [
+pub const WORKLOADS: [&str; 42] = [
     "wide-area network",
     "task moved",
     "summary read",
@@ -107,6 +107,7 @@ pub const WORKLOADS: [&str; 41] = [
     "later stage planned",
     "multi-stage job succeeded",
     "output downloaded",
+    "agent retired",
     "job retired",
     "retired job read",
     "retired jobs received",

@@ -235,6 +235,11 @@ impl Plan {
         self.seed % 2 == 1
     }
 
+    /// Returns whether a provider retires one of its agents during the run.
+    pub fn has_retirement(&self) -> bool {
+        self.seed % 10 == 9 && !self.has_only_hub_faults
+    }
+
     /// Returns whether the project is unlimited, and starts without credits.
     pub fn is_unlimited(&self) -> bool {
         self.seed % 3 == 2

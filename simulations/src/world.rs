@@ -207,6 +207,9 @@ fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace
         if plan.has_preemption() {
             clients.spawn(Client::new(plan.clients + 8, plan, surroundings).run_rivals());
         }
+        if plan.has_retirement() {
+            clients.spawn(Client::new(plan.clients + 9, plan, surroundings).run_provider());
+        }
     }
     if plan.has_blob_quota {
         clients.spawn(Client::new(plan.clients + 5, plan, surroundings).run_quota());

@@ -6,6 +6,7 @@
 
 mod deletion;
 mod in_place;
+mod provider;
 mod queue;
 mod quota;
 mod submissions;

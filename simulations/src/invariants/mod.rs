@@ -60,6 +60,7 @@ mod receipts_never_change;
 mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
+mod retired_agents_stay_away;
 mod retired_jobs_leave_no_trace;
 pub mod retries_resume;
 mod rolled_back_node_is_repaired;
@@ -212,6 +213,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(dependencies_are_met::DependenciesAreMet::default()),
         Box::new(ledger_zero::LedgerZero),
         Box::<statements_add_up::StatementsAddUp>::default(),
+        Box::<retired_agents_stay_away::RetiredAgentsStayAway>::default(),
         Box::new(credits_paid_once::CreditsPaidOnce::default()),
         Box::new(earnings_within_payments::EarningsWithinPayments::default()),
         Box::new(charges_within_quote::ChargesWithinQuote::default()),
