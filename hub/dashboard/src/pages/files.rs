@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::{IntoResponse, Redirect, Response};
+use forge_api::Problem;
 use forge_api::blob::IMPLICIT_HEADER;
 use forge_api::file::{InputFile, content_disposition};
 use forge_api::job::Job;
@@ -21,7 +22,7 @@ use serde::Deserialize;
 
 /// Maximum number of input files that are shown at first. The rest start collapsed.
 const OPEN_INPUTS_MAX: usize = 10;
-/// Maximum number of files of a tree that a page lists.
+/// Maximum number of files that a page lists for one directory tree, such as a job's inputs or a task's outputs.
 const LISTED_MAX: usize = 500;
 
 /// Downloads a job's result document unchanged.
@@ -98,12 +99,16 @@ pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
 
 /// Downloads a file of a job's input tree.
 pub async fn input(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
+    if params.name.is_empty() {
+        return Err(Problem::bad_parameter("name", "expected the path of one of the job's input files").into());
+    }
     // Form encoding writes a space as `+`, which a URL's path would take literally.
     let escaped = form_urlencoded::byte_serialize(params.name.as_bytes()).collect::<String>().replace('+', "%20");
     Ok(session.api.get_raw(&format!("/v1/jobs/{id}/inputs/{escaped}")).await?)
 }
 
-/// Renders the first entries of a tree that has `count` of them. `url` returns where a file is downloaded.
+/// Renders a list of files with download links. `count` is the total number of files, of which `entries` may be only
+/// the first. `url` returns the download URL for a file's path.
 pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: impl Fn(&str) -> String) -> Markup {
     let clean = |written: &str| text::clean(written, usize::MAX);
     let item = |entry: &FileEntry| match entry.r#type {
@@ -123,14 +128,14 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
             details {
                 summary { (grouped(count - always_shown.len() as u64)) " more" }
                 (list(collapsed))
-                @if unlisted > 0 { p class="muted" { (grouped(unlisted)) " are not listed." } }
+                @if unlisted > 0 { p class="muted" { (grouped(unlisted)) " more files are not listed." } }
             }
         }
     }
 }
 
-/// Renders the section that lists a job's input files, if it has any. A manifest is replaced by the files that it
-/// lists.
+/// Renders the section that lists a job's input files, if it has any. Where an input is a manifest (a blob that lists
+/// other files), those files are shown instead.
 pub async fn inputs(session: &Session, job: &Job) -> Markup {
     let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
     let manifest: Option<InputTree> = if job.inputs.iter().any(is_manifest) {
