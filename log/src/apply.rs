@@ -26,7 +26,7 @@ const SLICE_ENTRIES_MAX: usize = 512;
 /// Size of the reads with which a snapshot is copied.
 const COPY_BYTES: usize = 256 * 1024;
 
-/// The last applied entry and the chain head at that point.
+/// The last applied Raft entry, and the head of the log's hash chain at that point.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppliedPosition {
     pub log_id: Option<LogId>,
@@ -37,17 +37,18 @@ pub struct AppliedPosition {
 #[derive(Clone)]
 pub struct AppliedProgress {
     pub applied: watch::Sender<AppliedPosition>,
-    /// The position that the state machine will reach once it has applied the current slice.
+    /// The position that the state machine will reach once it has applied the batches that it is working on.
     next: watch::Sender<AppliedPosition>,
-    /// The applied Raft index on its own.
+    /// The Raft index of `applied`, for subscribers that need nothing else.
     pub index: watch::Sender<u64>,
     /// Wakes the archive task when a segment is complete or a snapshot has been installed.
     pub due: watch::Sender<u64>,
     /// The target number of events in an archive segment.
     pub segment_events: u64,
-    /// The end of each earlier cluster format, oldest first.
+    /// The points in the log at which the cluster was upgraded from an earlier cluster format, oldest first.
     pub handovers: watch::Sender<Vec<Handover>>,
-    /// The newer build in whose format the log continues. Once it is set, nothing more is applied.
+    /// Set if the rest of the log was written in a newer cluster format, to the version that wrote it. This node then
+    /// applies nothing more.
     pub superseded_by: watch::Sender<Option<Version>>,
 }
 
@@ -68,12 +69,13 @@ impl AppliedProgress {
         }
     }
 
-    /// Returns whether the log continues in a newer cluster format.
+    /// Returns whether the rest of the log was written in a newer cluster format, which this build cannot apply.
     pub fn is_superseded(&self) -> bool {
         self.superseded_by.borrow().is_some()
     }
 
-    /// Returns whether the state at `head` was imported, and no batch of this build's format has been applied to it.
+    /// Returns whether the state at `head` was converted from the previous cluster format in an upgrade, and no batch
+    /// of this build's format has been applied since.
     pub fn is_imported(&self, head: Head) -> bool {
         self.handovers.borrow().last().is_some_and(|handover| handover.head == head)
     }
@@ -182,14 +184,16 @@ impl Applier {
         Ok(Some(ApplyOutcome::Accepted(self.head)))
     }
 
-    /// Stops applying entries for good. Raft keeps storing them, and the node keeps voting.
+    /// Stops applying entries for good, because the cluster has been upgraded to the version `newer`. Raft keeps
+    /// storing the entries, and the node keeps voting.
     fn supersede(&self, newer: Version) {
         let own = Version::with_format(self.machine.format());
         tracing::warn!("the cluster has been upgraded to {newer}, but this node runs {own}; install {}", newer.release);
         self.progress.superseded_by.send_replace(Some(newer));
     }
 
-    /// Stores a snapshot of a newer cluster format for the next build to install.
+    /// Stores a snapshot that this build cannot read because it has a newer cluster format, and stops applying entries.
+    /// The snapshot is installed once the node has been upgraded.
     async fn set_aside(&mut self, file: SnapshotFile, header: SnapshotHead) -> io::Result<()> {
         let files = self.files.clone();
         let copy = move || {
@@ -215,7 +219,7 @@ impl Applier {
                 .unwrap_or_else(|_| Err("the state machine panicked while applying a batch".into()))
                 .map_err(|reason| self.halt(reason))?;
             if self.machine.head() != self.head {
-                return Err(self.halt("the state machine's head does not match the log".into()));
+                return Err(self.halt("the state machine's position in the hash chain does not match the log".into()));
             }
         }
         self.publish();
@@ -235,7 +239,8 @@ impl Applier {
         self.progress.publish(self.applied());
     }
 
-    /// Halts the node without poisoning the store: the cause is a bug, and the data on disk is intact.
+    /// Halts the node because a batch or a snapshot cannot be applied. It does not mark the log's store as failed,
+    /// because the cause is a bug, and the data on disk is intact.
     fn halt(&self, what: String) -> io::Error {
         tracing::error!(what, "failed to apply a batch; halting the node");
         self.fault.send_if_modified(|fault| {
@@ -246,7 +251,7 @@ impl Applier {
         io::Error::other(what)
     }
 
-    /// Halts the node and poisons the store, because the disk returned corrupt data.
+    /// Halts the node and marks the log's store as failed, because the disk returned corrupt data.
     fn fail_store(&self, error: io::Error) -> io::Error {
         self.store.fail(&error.to_string());
         error
@@ -256,7 +261,8 @@ impl Applier {
         SnapshotMeta { last_log_id: self.last, last_membership: self.members.clone() }
     }
 
-    /// Replaces the state with a snapshot. A snapshot of a newer cluster format is set aside instead.
+    /// Replaces the state with a snapshot. A snapshot of a newer cluster format is only stored, to be installed once
+    /// the node has been upgraded.
     async fn install(&mut self, file: SnapshotFile) -> io::Result<()> {
         // An unreadable header is not handled here, because `load` reports it below.
         if let Ok(header) = file.open().map(|reader| reader.header) {
@@ -300,9 +306,11 @@ enum LoadError {
     StateMachine(io::Error),
 }
 
-/// Replaces the machine's state with a snapshot, and its projection too if the snapshot came from a peer. Blocks.
+/// Replaces the state machine's in-memory state with a snapshot. If the snapshot came from a peer, also replaces the
+/// state machine's on-disk data (its *projection*). Blocks.
 ///
-/// If the state was imported from the previous cluster format, the returned header lists that handover as well.
+/// If the snapshot has the previous cluster format, the returned header also lists this point as a handover, where that
+/// format ends.
 fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn StateMachine) -> Result<SnapshotHead, LoadError> {
     let disk_error = |error| LoadError::Disk(file.named(error));
     let open = || match SnapshotReader::open(file.bytes()) {
@@ -316,7 +324,7 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn StateMachine)
     let new_handover =
         if is_older_format { Some(Handover { head: header.head, version: header.version }) } else { None };
     if let Some(handover) = &new_handover {
-        // A failure must not poison the store, because the previous build can still run it.
+        // A failure must not mark the store as failed, because the previous build can still run on it.
         keep_handover(file, handover, files).map_err(LoadError::StateMachine)?;
     }
 
@@ -336,13 +344,16 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn StateMachine)
 
     open()?.section(|state| machine.restore(state)).map_err(disk_error)?.map_err(LoadError::StateMachine)?;
     if machine.head() != header.head {
-        return Err(LoadError::StateMachine(io::Error::other("the state does not match its header")));
+        return Err(LoadError::StateMachine(io::Error::other(
+            "the restored state does not match the snapshot's header",
+        )));
     }
     header.handovers.extend(new_handover);
     Ok(header)
 }
 
-/// Keeps a copy of the state that is about to be imported, and makes sure that a restart imports it again.
+/// Before a snapshot of the previous cluster format is converted, keeps a copy of it, and marks it so that the
+/// conversion is repeated after a restart.
 fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files>) -> io::Result<()> {
     let kept = handover.file(files);
     if !kept.verify().is_ok_and(|header| header.head == handover.head) {
@@ -354,7 +365,8 @@ fn keep_handover(file: &SnapshotFile, handover: &Handover, files: &Arc<dyn Files
     handover.mark(&**files)
 }
 
-/// Installs the snapshot that the previous build set aside. Blocks.
+/// Installs the snapshot that this node received before it was upgraded, and that its previous build could not read.
+/// Blocks.
 pub(crate) fn install_pending(file: &SnapshotFile, machine: &dyn StateMachine) -> io::Result<()> {
     load(file, &file.files, machine).map_err(|(LoadError::Disk(error) | LoadError::StateMachine(error))| error)?;
     file.files.remove(&file.name)

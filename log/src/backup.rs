@@ -1,8 +1,8 @@
 //! Copies a running node's log, and creates a log from such a copy.
 //!
-//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. The
-//! snapshot, the projection and the entries all end at the same batch. A restore therefore replays nothing, which lets
-//! the next cluster format perform it too.
+//! The copy is three files, plus the archive's segments, which are immutable and can be fetched afterwards. The three
+//! files are the snapshot, the projection (the state machine's on-disk data) and the Raft entries, and all end at the
+//! same batch. A restore therefore replays nothing, so a build with the next cluster format can perform it too.
 
 use crate::apply::{AppliedPosition, AppliedProgress};
 use crate::archive::{Archive, SegmentFile};
@@ -25,14 +25,15 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The state after the last entry.
+/// The file of a backup that holds the snapshot of the state after the last entry.
 const SNAPSHOT_FILE: &str = "snapshot";
 const PROJECTION_FILE: &str = "projection";
-/// A [`Header`], then Raft entries. Each is preceded by its length as a little-endian `u64`.
+/// The file of a backup that holds a [`Header`], and then Raft entries. Each is preceded by its length as a
+/// little-endian `u64`.
 const ENTRIES_FILE: &str = "entries";
 /// The names of the files that a backup of the log can have.
 pub const BACKUP_FILES: [&str; 3] = [SNAPSHOT_FILE, PROJECTION_FILE, ENTRIES_FILE];
-/// A restore appends this much at a time.
+/// How many bytes of entries a restore appends to the Raft log at a time.
 const APPEND_BYTES: usize = 1 << 20;
 /// Maximum number of attempts to capture the state between two batches for a backup, and the pause after each.
 const CAPTURES_MAX: u32 = 10_000;
@@ -40,27 +41,29 @@ const CAPTURE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Receives the files of a backup, one after the other.
 pub trait BackupWriter: Write {
-    /// Starts the next file. Its name is not a path.
+    /// Starts the next file. `name` is a plain file name, without any directory.
     ///
     /// # Errors
     /// On I/O errors.
     fn start_file(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// Both parts of a [`StateMachine`] after the same batch.
+/// Copies of both parts of a [`StateMachine`], taken after the same batch: the in-memory state and the on-disk
+/// projection.
 pub struct Captured {
     pub state: FrozenState,
     /// Writes a dump for [`StateMachine::import_projection`].
     pub projection: FrozenState,
 }
 
-/// Captures a machine at the given head, or returns `None` if either of its parts is at another one.
+/// A callback that copies the state machine for a backup. Returns `None` if its in-memory state or its on-disk data is
+/// not at the given position in the log.
 pub type Capture<'a> = &'a mut dyn FnMut(Head) -> io::Result<Option<Captured>>;
 
-/// The archive that a backup refers to.
+/// The files of the log's archive that belong to a backup, but have to be fetched separately.
 #[derive(Clone, Debug)]
 pub struct BackupSegments {
-    /// The segments to fetch, including the base of a pruned archive and the handover snapshots.
+    /// The files to fetch: the segments, the snapshot that replaces any pruned events, and the snapshots from upgrades.
     pub intact: Vec<SealedSegment>,
     /// Inclusive ranges of events that the node cannot read.
     pub damaged: Vec<(EventIndex, EventIndex)>,
@@ -79,7 +82,8 @@ fn unavailable() -> io::Error {
     io::Error::other("this node is still fetching the log from its peers; try again, or use another node")
 }
 
-/// See [`Log::backup`](crate::Log::backup). The caller keeps the log from being purged meanwhile.
+/// Writes a backup of the log to `out`; see [`Log::backup`](crate::Log::backup). The caller must keep the Raft log from
+/// being purged meanwhile.
 pub(crate) fn write(
     (store, archive): (&LogStore, &Archive),
     (machine, progress): (&dyn StateMachine, &AppliedProgress),
@@ -112,7 +116,8 @@ pub(crate) fn write(
     drop(captured.projection);
 
     // Back up the Raft entries after the end of the archive or after the node's own snapshot, whichever is earlier. The
-    // former complete the history, and the latter are needed to work out the current membership.
+    // entries after the archive complete the history, and those after the snapshot are needed to work out the current
+    // membership.
     let before = snapshot_index.min(segments.last().map(|last| last.sealed.raft_index));
     let header = Header {
         snapshot: snapshot::name_at(Some(last)),
@@ -185,8 +190,8 @@ fn read_record(input: &mut impl Read) -> io::Result<Vec<u8>> {
     if read as u64 == length { Ok(record) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
-/// Fills an empty log, and its machine's projection, from the files that [`Log::backup`](crate::Log::backup) wrote to
-/// `backup`. Blocks.
+/// Fills an empty log, and the on-disk data of its state machine, from the files that
+/// [`Log::backup`](crate::Log::backup) wrote to `backup`. Blocks.
 ///
 /// Returns the path, relative to the log's directory, and the digest of each segment that the caller must put there.
 /// The log has no vote yet, so call [`make_sole_voter`](crate::make_sole_voter) before opening it.
@@ -205,7 +210,8 @@ pub async fn restore(options: Options, machine: &dyn StateMachine, backup: &Path
     let mut file = options.files.create(&header.snapshot)?;
     io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
     file.finish()?;
-    // Mark the snapshot as a handover point. It covers every entry of the backup, so 0 skips the check for that.
+    // Mark the snapshot as a point from which the next cluster format may take over. The snapshot covers every entry of
+    // the backup, so pass 0 to skip the check for that.
     snapshot::mark_if_complete(&options.files, 0)?;
     for (name, sealed) in &header.segments {
         SegmentFile { name: name.clone(), sealed: *sealed }.write_sidecar(&options.files)?;
@@ -216,7 +222,8 @@ pub async fn restore(options: Options, machine: &dyn StateMachine, backup: &Path
     appended.map(|()| header.segments.into_iter().map(|(name, sealed)| (name, sealed.digest)).collect())
 }
 
-/// Returns whether a name stays within the log's directory, and is not that of a file which the log opens for writing.
+/// Returns whether a file name from a backup is safe to restore. It must stay within the log's directory, and name a
+/// segment or a snapshot rather than a file that the log opens for writing.
 fn is_restorable(name: &str) -> bool {
     let is_immutable = [".segment", ".stub", ".base", ".snapshot"].into_iter().any(|suffix| name.ends_with(suffix));
     is_immutable && !name.starts_with('/') && !name.contains("..")

@@ -1,10 +1,10 @@
-//! Times the writes to a disk, including one that never ends.
+//! Measures how long writes to a disk take, including a write that hangs and never finishes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Times the writes of one writer, which makes them one after another.
+/// Measures the duration of the disk writes of one writer, which makes them one after another.
 ///
 /// A histogram of durations misses the worst case, because a write that hangs is never recorded. This timer can be read
 /// while the write is under way. Its lock is not held during the write, so reading it never waits for the disk.
@@ -17,7 +17,7 @@ struct State {
     last: Duration,
 }
 
-/// A write that is under way. Dropping this ends it.
+/// A guard for a write that is under way. Dropping it records that the write has ended.
 #[must_use]
 pub struct TimedWrite<'a>(&'a DiskTimer);
 

@@ -4,8 +4,9 @@
 //! the round-trip time, with packet loss and with the load on either machine. The timeout follows that gap, like an
 //! accrual failure detector (Hayashibara et al., 2004).
 //!
-//! An election also takes several writes to disk, one after another. A node that has just entered a term allows for
-//! them, judging by its own last write. Otherwise slow disks would make every election time out and start the next one.
+//! An election also takes several writes to disk, one after another. A node that has just entered a term allows time
+//! for those writes, estimated from the duration of its own last write. Otherwise slow disks would make every election
+//! time out and start the next one.
 
 use forge_event::Term;
 use forge_network::ROUND_TRIP_MAX;
@@ -15,22 +16,23 @@ use tokio::time::Instant;
 
 /// The shortest gap between two heartbeats of an idle leader.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(150);
-/// A node votes for nobody else for this long after it has heard from a leader.
+/// For this long after a node has heard from a leader, it refuses to vote for any other node.
 pub const LEADER_LEASE: Duration = ROUND_TRIP_MAX;
-/// After a node has stored its vote, the winner has to receive it and store its victory, and its followers have to
-/// store that too. Each of these may take as long as one write.
+/// How many disk writes' worth of time a node allows for an election to finish. After the node has stored its vote, the
+/// winner has to receive that vote and store its victory, and its followers have to store that too. Each of these steps
+/// may take as long as one write.
 const WRITES_PER_ELECTION: u32 = 3;
-/// Longer writes do not prolong an election further. They are due to a hang of this node's disk, which says nothing
-/// about others.
+/// The longest disk write that is allowed for when timing an election. A longer write means that this node's disk has
+/// hung, which says nothing about the other nodes' disks.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(4);
 /// The time constant with which the estimate of the gap between heartbeats decays after a long gap.
 const MEMORY: Duration = Duration::from_secs(10);
 
-/// The election timer of one node. Pure.
+/// Decides when one node starts an election. It does no I/O and reads no clock.
 #[derive(Debug)]
 pub struct ElectionTimer {
     term: Term,
-    /// The last heartbeat in this term.
+    /// When the last heartbeat in this term arrived.
     heard_at: Option<Instant>,
     /// The longest recent gap between heartbeats.
     gap: Duration,
@@ -104,7 +106,7 @@ impl ElectionTimer {
         }
     }
 
-    /// Leaves time for an election that starts at `now`.
+    /// Delays this node's next election, so that an election that starts at `now` has time to finish.
     pub fn postpone(&mut self, now: Instant) {
         self.due = self.due.max(now + self.election_time());
     }

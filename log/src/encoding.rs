@@ -1,6 +1,6 @@
 //! Disk and wire encodings of entries and votes.
 //!
-//! These encodings are frozen, so none of them relies on how openraft serializes its types.
+//! These encodings must never change, so none of them relies on how openraft serializes its types.
 
 use crate::types::{Entry, LogId, Membership, Payload, Vote};
 use bytes::Bytes;
@@ -51,7 +51,7 @@ pub mod frozen {
 
         fn to_plain(&self) -> Self::Plain;
 
-        /// Returns `None` if the value is invalid.
+        /// Converts a plain value back to openraft's type. Returns `None` if the value is invalid.
         fn from_plain(plain: Self::Plain) -> Option<Self>;
     }
 

@@ -46,7 +46,8 @@ pub trait Files: Send + Sync + 'static {
     /// `Unsupported` if the file system does not report it.
     fn free_bytes(&self) -> io::Result<u64>;
 
-    /// Grows or shrinks the preallocated emergency reserve to `bytes`.
+    /// Grows or shrinks the reserve file to `bytes`. That file holds disk space which can be released when the disk is
+    /// full.
     ///
     /// # Errors
     /// [`is_disk_full`] if the reserve does not fit. Any other error means that preallocation is unsupported.
@@ -102,7 +103,7 @@ pub struct RealFiles {
 }
 
 impl RealFiles {
-    /// The directory is created on first use.
+    /// Returns the storage for the files under `root`. The directory is created on first use.
     pub fn new(root: PathBuf) -> Self {
         RealFiles { root }
     }
@@ -410,7 +411,8 @@ impl Drop for RealWriter {
     }
 }
 
-/// Checks that a path, if it exists, belongs to this user or to root. Its owner decides which keys and hubs we trust.
+/// Checks that a path, if it exists, belongs to this user or to root. Whoever owns the path could otherwise choose
+/// which keys and hubs this process trusts.
 ///
 /// # Errors
 /// [`io::ErrorKind::PermissionDenied`] if it, or the link to it, belongs to another user.

@@ -1,8 +1,10 @@
-//! Hands a log over from one cluster format to the next.
+//! Hands a log over from one cluster format to the next during an upgrade. The cluster format is the version of the
+//! events and the state that all nodes must share.
 //!
 //! A build cannot apply the batches of another format. It can therefore take a log over only at a *handover point*: a
-//! snapshot that no batch of the previous format follows. The previous build marks such a snapshot at a barrier, and
-//! when the only member of a cluster shuts down cleanly.
+//! snapshot that no batch of the previous format follows. The previous build marks such a snapshot after the *barrier*,
+//! the batch that starts an upgrade and ends the format. It also does so when the only member of a cluster shuts down
+//! cleanly.
 
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::Files;
@@ -14,16 +16,19 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 
-/// Holds the [`Version`] of the last build that ran the log in its own format.
+/// The file that holds the [`Version`] of the last build that ran the log in its own cluster format.
 const VERSION_FILE: &str = "version";
-/// Holds a [`Handover`] while the newest snapshot is a handover point.
+/// The file that marks the newest snapshot as one from which the next cluster format may take over. It holds a
+/// [`Handover`].
 const MARKER_FILE: &str = "handover";
-/// A snapshot from a leader with a newer format, including the projection. The next build installs it.
+/// The file for a snapshot that came from a leader with a newer cluster format, including the state machine's on-disk
+/// data. It is installed once this node has been upgraded.
 pub(crate) const PENDING_FILE: &str = "handovers/pending.snapshot";
 const RECORD_VERSION: u8 = 1;
 const RECORD_BYTES_MAX: usize = 256;
 
-/// The point at which a cluster format ends in the log.
+/// The point in the log at which an upgrade ends one cluster format, so that a build with the next format can take
+/// over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// The chain head after the format's last batch.
@@ -38,12 +43,13 @@ impl Handover {
         EventIndex(self.head.events)
     }
 
-    /// Returns the file that keeps the state at this point, for as long as the log reaches back to it.
+    /// Returns the file with the snapshot of the state at this point. The file is kept until the log is pruned past
+    /// this point.
     pub(crate) fn file(&self, files: &Arc<dyn Files>) -> SnapshotFile {
         SnapshotFile { files: files.clone(), name: format!("handovers/{:03}.snapshot", self.version.format) }
     }
 
-    /// Durably records that a snapshot at this point is a handover point.
+    /// Durably records that a build with the next cluster format may take over from the snapshot at this point.
     pub(crate) fn mark(&self, files: &dyn Files) -> io::Result<()> {
         write_record(files, MARKER_FILE, self)
     }
@@ -56,7 +62,7 @@ pub enum VersionError {
     Newer { found: Version, own: Version },
     #[error(
         "the data directory was written by release {found}, but this build is {own} and imports only the previous \
-         format; nothing was changed. Upgrade one cluster format at a time"
+         cluster format; nothing was changed. Upgrade one cluster format at a time"
     )]
     TooOld { found: Version, own: Version },
     #[error(
@@ -74,7 +80,8 @@ pub enum VersionError {
 
 /// Checks, without writing anything, that a build with the cluster format `format` can open the log in `files`.
 ///
-/// Returns the version whose state the build has to import, if any.
+/// If the log has the previous cluster format, so that this build has to convert its state, returns the version that
+/// wrote it.
 ///
 /// # Errors
 /// [`VersionError`]
@@ -106,7 +113,8 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
     }
 }
 
-/// Returns the bytes of the newest snapshot in `files`. Before an import, that is the handover point.
+/// Returns the bytes of the newest snapshot in `files`. Just before an upgrade converts the state, that is the snapshot
+/// to convert.
 ///
 /// # Errors
 /// If the snapshots cannot be listed.
@@ -123,7 +131,8 @@ pub(crate) fn pending(files: &Arc<dyn Files>) -> io::Result<Option<SnapshotFile>
     }
 }
 
-/// Records that the build `own` is about to append batches, so that its newest snapshot is no longer a handover point.
+/// Records that the build `own` is about to append batches. Its newest snapshot will then no longer be the end of the
+/// log, so the mark that lets the next cluster format take over from that snapshot is removed.
 pub(crate) fn resume(files: &dyn Files, own: Version) -> io::Result<()> {
     let marker: Option<Handover> = read_record(files, MARKER_FILE)?;
     // The previous format's marker stays, in case a corrupt snapshot makes the node fall back to that point.

@@ -35,9 +35,10 @@ pub enum Appended {
 pub enum AppendRejection {
     /// This node is not the leader in the given term.
     NotLeader { leader: Option<NodeId> },
-    /// This node is the leader, but has not heard from a majority recently or is transferring leadership.
+    /// This node is the leader, but has not heard from a majority recently or is transferring leadership. Try again on
+    /// this node.
     RetryHere,
-    /// Every node ignored the batch because it did not extend `head`.
+    /// Every node ignored the batch, because it did not follow `head`, the current end of the log's hash chain.
     Ignored { head: Head },
     /// The disk is almost full.
     StorageDegraded,
@@ -67,7 +68,7 @@ pub enum MembershipError {
     NotLeader { leader: Option<NodeId> },
     #[error("another membership change is in progress; try again when it has finished")]
     Busy,
-    #[error("{node} is not an eligible member for this change")]
+    #[error("{node} is not a member of the cluster, or is not a voter as this change requires")]
     UnknownNode { node: NodeId },
     #[error("the cluster is already initialized")]
     Formed,
@@ -82,12 +83,13 @@ pub enum MembershipError {
 /// Why history cannot be read.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
-    #[error("event {from} is not available yet: this node is still fetching segments from its peers")]
+    #[error("event {from} is not available yet: this node is still fetching segments of the log from its peers")]
     Incomplete { from: EventIndex },
     #[error("event {asked} is past the end of the log (last event: {last})")]
     BeyondEnd { asked: EventIndex, last: EventIndex },
     #[error(
-        "events {first} to {last} are unavailable on this node: their segment is damaged or missing; try another node"
+        "events {first} to {last} are unavailable on this node: their archive segment is damaged or missing; try \
+         another node"
     )]
     Damaged { first: EventIndex, last: EventIndex },
     #[error("the log has been pruned up to event {last}")]
@@ -116,7 +118,7 @@ pub struct ReadBatch {
     pub head: Head,
 }
 
-/// A batch of any cluster format, whose events have not been decoded.
+/// A batch read from the log whose events have not been decoded, so that it may have any cluster format.
 #[derive(Clone, Debug)]
 pub struct ReadFrame {
     pub header: BatchHeader,
@@ -142,7 +144,7 @@ impl ReadFrame {
 pub struct SealedSegment {
     /// The cluster ID: the digest of the log's first batch.
     pub cluster: Digest,
-    /// The chain head before the first batch; `head` is the one after the last.
+    /// The head of the log's hash chain before the segment's first batch. `head` is the head after its last batch.
     pub before: Head,
     pub head: Head,
     /// The Raft index of the last batch.
@@ -212,20 +214,24 @@ pub trait Log: Send + Sync + 'static {
 
     fn status(&self) -> Status;
 
-    /// Takes a snapshot and returns its Raft index. At the end of a cluster format, it is a handover point.
+    /// Takes a snapshot and returns its Raft index. If an upgrade has ended this build's cluster format, also marks the
+    /// snapshot as the one from which the next format takes over.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, NotReady>>;
 
-    /// Resolves once this build can apply no further batch, and a build with the next cluster format can open the log.
+    /// Resolves once an upgrade has ended this build's cluster format, and the log is ready to be opened by a build
+    /// with the next format.
     fn handover(&self) -> BoxFuture<'static, Result<(), NotReady>> {
         Box::pin(std::future::pending())
     }
 
-    /// Returns the newer build in whose cluster format the log continues, once this node has reached that point.
+    /// If this node has reached batches that were written in a newer cluster format, returns the version that wrote
+    /// them.
     fn superseded_by(&self) -> Option<Version> {
         None
     }
 
-    /// Returns the end of each earlier cluster format that has not been pruned, oldest first.
+    /// Returns the points at which upgrades ended earlier cluster formats, oldest first. Points that have been pruned
+    /// are left out.
     fn handovers(&self) -> Vec<Handover> {
         Vec::new()
     }
@@ -236,8 +242,9 @@ pub trait Log: Send + Sync + 'static {
     }
 
     /// Opens the newest local snapshot whose last event is after `after` and at most `upto`, for a
-    /// [`SnapshotReader`](crate::SnapshotReader). It has no projection. There is always one at [`Log::pruned`] and at
-    /// each of the [`Log::handovers`], unless it is damaged. May block.
+    /// [`SnapshotReader`](crate::SnapshotReader). The snapshot has only the in-memory state, not the state machine's
+    /// on-disk data. There is always one at [`Log::pruned`] and at each of the [`Log::handovers`], unless it is
+    /// damaged. May block.
     ///
     /// # Errors
     /// On I/O errors, or if a snapshot's header is corrupt.
@@ -261,7 +268,7 @@ pub trait Log: Send + Sync + 'static {
     /// Writes the files from which [`restore`](crate::restore) creates a copy of this log, apart from its segments.
     /// Blocks.
     ///
-    /// The copy ends at the first head at which `capture` succeeds.
+    /// The copy ends at the first position in the log at which `capture` succeeds in copying the state machine.
     ///
     /// # Errors
     /// On I/O errors, or if this node is still fetching its log.
@@ -298,10 +305,12 @@ pub trait Log: Send + Sync + 'static {
         Arc::default()
     }
 
-    /// Takes this node out of Raft, or puts it back. Meanwhile, the other nodes see it as down. Needs no disk.
+    /// With `true`, makes this node stop sending and accepting Raft messages, so that the other nodes see it as down.
+    /// With `false`, it takes part again. This works even if the disk hangs.
     fn set_withdrawn(&self, _is_withdrawn: bool) {}
 
-    /// Spends some of the disk reserve, if there is one, so that a full disk accepts appends again for a while.
+    /// Releases some of the preallocated disk space, if there is any, so that a full disk accepts appends again for a
+    /// while.
     fn make_room(&self) {}
 
     /// Streams batches from the one that contains event `from` to the current end of the log. A batch of an
@@ -355,7 +364,8 @@ pub trait Log: Send + Sync + 'static {
     /// Stops the log. Queued appends resolve to [`Appended::Unknown`].
     fn shutdown(&self) -> BoxFuture<'static, ()>;
 
-    /// Like [`Log::shutdown`], but first writes a handover point if this node is the only member or is at a barrier.
+    /// Like [`Log::shutdown`], but first writes a snapshot from which a build with the next cluster format can take
+    /// over. That happens only if this node is the only member, or an upgrade has ended the current format.
     fn shutdown_with_snapshot(&self) -> BoxFuture<'static, ()> {
         self.shutdown()
     }

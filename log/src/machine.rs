@@ -20,8 +20,8 @@ pub struct CommittedBatch {
     pub term: Term,
 }
 
-/// An immutable copy of a [`StateMachine`]'s state, which serializes itself when called. The writer is buffered. It is
-/// called again if the disk was full.
+/// An immutable copy of a [`StateMachine`]'s state, as a closure that serializes the copy to a buffered writer. The
+/// closure is called again if the disk was full.
 pub type FrozenState = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// The replicated state, implemented by the hub.
@@ -40,7 +40,8 @@ pub trait StateMachine: Send + Sync + 'static {
         CLUSTER_FORMAT
     }
 
-    /// Returns whether the last applied batch is a barrier, which ends the cluster format.
+    /// Returns whether the last applied batch started an upgrade. Such a batch, the *barrier*, is the last one of the
+    /// current cluster format.
     fn is_at_barrier(&self) -> bool {
         false
     }
@@ -60,18 +61,20 @@ pub trait StateMachine: Send + Sync + 'static {
     /// If the state cannot be read or decoded. The node then halts.
     fn restore(&self, state: &mut dyn Read) -> io::Result<()>;
 
-    /// Writes a consistent dump of the projection that is at least as new as every local snapshot.
+    /// Writes a consistent dump of the state machine's on-disk data (the projection). The dump must be at least as new
+    /// as every local snapshot.
     ///
     /// # Errors
     /// On I/O errors.
     fn export_projection(&self, out: &mut dyn Write) -> io::Result<()>;
 
-    /// Replaces the projection, atomically and durably, with a dump written by [`StateMachine::export_projection`].
+    /// Replaces the state machine's on-disk data (the projection), atomically and durably, with a dump written by
+    /// [`StateMachine::export_projection`].
     ///
     /// # Errors
     /// If the dump cannot be read, decoded or stored. The node then halts.
     fn import_projection(&self, dump: &mut dyn Read) -> io::Result<()>;
 
-    /// Releases the projection's files. The log calls this when it shuts down.
+    /// Closes the files of the state machine's on-disk data. The log calls this when it shuts down.
     fn close(&self) {}
 }

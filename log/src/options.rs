@@ -18,8 +18,8 @@ pub const STORE_FILE: &str = "raft.redb";
 
 /// Where the Raft log is stored.
 pub enum Disk {
-    /// A file made by [`create`](crate::create). It is never created implicitly: a node that lost its log must not
-    /// vote.
+    /// A file made by [`create`](crate::create). It is never created implicitly, because a node that has lost its log
+    /// must not start with an empty one and vote.
     File(PathBuf),
     /// A virtual disk, for simulations.
     Backend(Arc<dyn redb::StorageBackend>),
@@ -55,7 +55,7 @@ pub struct Options {
     pub reserve_bytes: u64,
     /// Events per archive segment; `SEGMENT_EVENTS` except in tests.
     pub segment_events: u64,
-    /// [`PURGE_KEEP_ENTRIES`] except in tests.
+    /// How many entries before the snapshot are kept in the Raft log; [`PURGE_KEEP_ENTRIES`] except in tests.
     pub purge_keep_entries: u64,
 }
 
@@ -75,7 +75,7 @@ impl Options {
         }
     }
 
-    /// Seals smaller segments and retains correspondingly fewer Raft entries, for tests and benchmarks.
+    /// Uses smaller archive segments and retains correspondingly fewer Raft entries, for tests and benchmarks.
     pub fn with_segment_events(self, segment_events: NonZeroU64) -> Options {
         let segment_events = segment_events.get();
         Options { segment_events, purge_keep_entries: self.purge_keep_entries.min(segment_events), ..self }

@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 /// A node that is more than this many entries behind is lagging.
 pub const LAG_ENTRIES_MAX: u64 = 1000;
-/// A member that has not responded for this long is lost, and one that has made no progress is stalled.
+/// A member that has not responded for this long counts as lost. A member that responds but has stored no new entries
+/// for this long counts as stalled.
 const HEALTH_TIMEOUT_MS: u64 = 2000;
 
 /// A node's role in the current term.
@@ -35,7 +36,8 @@ pub enum RoleState {
 }
 
 impl Role {
-    /// Returns `last_index_at_election` if this node is the leader.
+    /// If this node is the leader, returns the index of its last Raft entry at the time of its election. Otherwise
+    /// returns `None`.
     pub fn leads(&self) -> Option<u64> {
         match self.state {
             RoleState::Leader { last_index_at_election, .. } => Some(last_index_at_election),
@@ -71,9 +73,11 @@ pub struct Status {
     pub members: Vec<PeerStatus>,
     /// A change of voters is in progress (joint consensus).
     pub changing: bool,
-    /// A snapshot was installed, and the segments before it have not been fetched yet.
+    /// Whether this node lacks part of the history: it has installed a snapshot, and has not yet fetched the archive
+    /// segments before it.
     pub incomplete: bool,
-    /// This node was rolled back, and does not vote until it has caught up with a leader.
+    /// Whether this node's disk has lost entries that it had acknowledged, as when it is restored from an old image. It
+    /// does not vote until it has caught up with a leader.
     pub repairing: bool,
     /// Disk space is low, so appends are rejected or delayed.
     pub storage_degraded: bool,
@@ -87,7 +91,7 @@ impl Status {
         self.members.iter().filter(|member| member.voter).map(|member| member.node).collect()
     }
 
-    /// Returns how well a member replicates the log. Only the leader knows.
+    /// Returns how well a member replicates the log. Only the leader knows that, so other nodes get `Health::Unknown`.
     pub fn health(&self, member: &PeerStatus) -> Health {
         let Some(silent_ms) = member.silent_ms(&self.role) else { return Health::Unknown };
         // A member that lacks purged entries has to receive a snapshot, during which it shows no progress. It counts as

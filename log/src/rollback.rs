@@ -51,14 +51,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The file that keeps the [`Record`] across restarts.
+/// The file that keeps the [`Record`] of how many entries each voter has stored across restarts.
 pub const STORED_COUNTS_FILE: &str = "witness";
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// For each voter, the exclusive end of the committed entries that it is known to have stored. A lower bound.
+/// Maps each voter's node ID to the number of committed log entries that it is known to have stored. Each number is a
+/// lower bound.
 pub type StoredCounts = BTreeMap<u64, u64>;
 
-/// Returns how many entries `node` must have to take part in elections.
+/// Returns how many log entries `node` must have to take part in elections, which is as many as it is known to have
+/// stored. Returns 0 if there are at most two voters, because nothing is checked then.
 fn required_end(stored: &StoredCounts, node: NodeId) -> u64 {
     if stored.len() <= 2 { 0 } else { stored.get(&node.0).copied().unwrap_or(0) }
 }
@@ -100,7 +102,8 @@ impl Record {
     }
 }
 
-/// What this node knows about the voters' logs, including its own.
+/// Detects that a voter, including this node, has lost log entries that it had acknowledged. It does so by remembering
+/// how many entries each voter has stored.
 pub struct RollbackDetector {
     node: NodeId,
     store: LogStore,
@@ -125,13 +128,13 @@ impl RollbackDetector {
         self.lock().clone()
     }
 
-    /// Returns, for each voter, the exclusive end of the committed entries that it is known to have stored.
+    /// Returns, for each voter, the number of committed entries that it is known to have stored.
     pub fn stored(&self) -> StoredCounts {
         self.lock().stored.clone()
     }
 
-    /// Returns the exclusive end of the committed entries that `node` is known to have stored, or 0 if that is
-    /// unknown or cannot be checked.
+    /// Returns the number of committed entries that `node` is known to have stored, or 0 if that is unknown or there
+    /// are too few voters to check it.
     pub fn stored_count_of(&self, node: NodeId) -> u64 {
         required_end(&self.lock().stored, node)
     }
@@ -155,14 +158,15 @@ impl RollbackDetector {
         record.stored = stored;
     }
 
-    /// Handles the list, sent with an append from `leader`, of how many entries each voter has stored.
+    /// Handles the table that `leader` sends with an append, of how many entries each voter has stored. Checks this
+    /// node's own log against the table, and then adopts it.
     pub fn hear(&self, leader: NodeId, stored: StoredCounts) {
         self.check_own_log(leader, required_end(&stored, self.node));
         self.learn(stored);
     }
 
-    /// Starts the repair, unless it is under way, if this node has fewer entries than the `stored` that the peer
-    /// `peer` once saw it store.
+    /// Checks this node's log against `stored`, the number of entries that `peer` once saw it store. If the log is
+    /// shorter, it was rolled back, and this node stops voting until it has caught up with a leader.
     pub fn check_own_log(&self, peer: NodeId, stored: u64) {
         let entries = self.store.end();
         if entries < stored && !std::mem::replace(&mut self.lock().is_repairing, true) {
@@ -177,6 +181,7 @@ impl RollbackDetector {
     /// Marks the rolled-back log as repaired, so that this node votes again.
     pub fn repaired(&self) {
         self.lock().is_repairing = false;
-        tracing::info!(node = %self.node, "repaired the rolled-back log; this node votes again");
+        tracing::info!(node = %self.node, "repaired the rolled-back log by catching up with the leader; this node \
+            votes again");
     }
 }

@@ -17,7 +17,7 @@
 //!
 //! # A node whose disk hangs
 //!
-//! Heartbeats need no disk. A leader whose disk hangs would keep its office, and a follower whose disk hangs would
+//! Heartbeats need no disk. A leader whose disk hangs would remain the leader, and a follower whose disk hangs would
 //! count towards a majority that can store nothing. The hub therefore [withdraws](crate::Log::set_withdrawn) such a
 //! node. It then neither sends nor accepts any Raft message, and starts no election.
 //!
@@ -31,12 +31,14 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a leader tries to reach a majority before it yields.
+/// How long a leader tries to reach a majority before it falls silent, so that the others can elect a new leader.
 const TRYING_TIME: Duration = round_trips(3);
-/// How long a leader yields. It covers a follower's longest election timeout, and the election itself.
+/// How long a leader without a majority stays silent. It covers a follower's longest election timeout, and the election
+/// itself.
 const YIELDING_TIME: Duration = round_trips(4);
 
-/// Whether this node is silent, shared by everything that sends or receives Raft's messages.
+/// Whether this node has deliberately stopped sending Raft messages: because its disk hangs (*withdrawn*), or because
+/// it is a leader without a majority (*yielding*). Shared by everything that sends or receives such messages.
 #[derive(Debug, Default)]
 pub struct Silence {
     is_withdrawn: AtomicBool,
@@ -59,7 +61,7 @@ impl Silence {
     /// Checks that this node may exchange Raft's messages.
     ///
     /// # Errors
-    /// If it has been withdrawn.
+    /// If the node has been withdrawn from Raft.
     pub fn check_takes_part(&self) -> io::Result<()> {
         if self.is_withdrawn() { Err(io::Error::other("this node has withdrawn from Raft")) } else { Ok(()) }
     }
@@ -67,16 +69,19 @@ impl Silence {
     /// Checks that this node may send a heartbeat or entries.
     ///
     /// # Errors
-    /// If it has been withdrawn, or is yielding.
+    /// If the node has been withdrawn from Raft, or is a leader without a majority that is staying silent.
     pub fn check_may_lead(&self) -> io::Result<()> {
         if self.is_yielding.load(Ordering::Relaxed) {
-            return Err(io::Error::other("this leader has no majority, and is leaving time for an election"));
+            return Err(io::Error::other(
+                "this leader has no majority, and is staying silent so that the others can elect a new one",
+            ));
         }
         self.check_takes_part()
     }
 }
 
-/// Decides when a leader yields. `Ack` identifies a majority's response to a heartbeat. Pure.
+/// Decides when a leader that cannot reach a majority falls silent, so that the others can elect a new leader. `Ack`
+/// identifies a majority's response to a heartbeat. It does no I/O.
 ///
 /// It counts heartbeats instead of reading a clock, so time for which the leader itself was paused does not count.
 #[derive(Debug)]
@@ -90,8 +95,8 @@ impl<Ack: PartialEq> QuorumCheck<Ack> {
         QuorumCheck { last_ack: None, unanswered_for: Duration::ZERO }
     }
 
-    /// Returns whether the leader yields instead of sending the heartbeat that is due. `ack` is the latest response of
-    /// a majority, if there has been one.
+    /// Returns whether the leader should stay silent instead of sending the heartbeat that is due. `ack` is the latest
+    /// response of a majority, if there has been one.
     pub fn should_yield(&mut self, ack: Option<Ack>) -> bool {
         if ack == self.last_ack {
             self.unanswered_for += HEARTBEAT_INTERVAL;

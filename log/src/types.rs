@@ -49,9 +49,9 @@ impl fmt::Display for Payload {
 /// The outcome of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyOutcome {
-    /// The batch was applied, producing this head.
+    /// The batch was applied. The value is the new head of the log's hash chain.
     Accepted(Head),
-    /// The batch did not extend this head and was ignored.
+    /// The batch was ignored, because it did not follow this head, the current end of the log's hash chain.
     Ignored(Head),
     /// The entry was not a batch.
     Nothing,

@@ -47,8 +47,8 @@ pub use losses::Losses;
 pub use pools::{Machine, Pool, Pools};
 pub(crate) use samples::Sample;
 
-/// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the
-/// memory.
+/// The number of agents at which a provider can enrol no more with reusable tokens. The limit keeps a leaked token from
+/// filling the hub's memory with agents.
 pub const PROVIDER_AGENTS_MAX: u32 = 100_000;
 
 /// A live connection between an agent and a node.
@@ -72,7 +72,8 @@ pub struct Drain {
     /// When the drain began, on the lease clock, which stops during the hub's outages.
     pub since: Deadline,
     pub reason: Option<String>,
-    /// Whether a provider key set the drain. Otherwise only an operator can replace or lift it.
+    /// Whether the drain was requested with a provider's API key. If it was not, only an operator can replace or lift
+    /// the drain.
     pub is_by_provider: bool,
 }
 
@@ -82,7 +83,8 @@ pub struct Lost {
     pub index: EventIndex,
     /// When the session ended, on the lease clock, which stops during the hub's outages.
     pub since: Deadline,
-    /// Whether the agent had neither left nor announced its end.
+    /// Whether the connection was lost without warning: the agent had neither said that it was leaving, nor that it was
+    /// shutting down.
     #[serde(default)]
     pub is_unannounced: bool,
 }
@@ -91,7 +93,7 @@ pub struct Lost {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Agent {
     pub provider: ProviderId,
-    /// Whether the agent is a trust anchor.
+    /// Whether the agent is an anchor: an agent that the operator trusts to settle disputes about results.
     pub anchor: bool,
     /// The Ed25519 key that verifies the agent's signatures.
     pub public_key: [u8; 32],
@@ -106,12 +108,15 @@ pub struct Agent {
     /// Set from the end of a session until the agent reconnects.
     pub lost: Option<Lost>,
     pub capabilities: Capabilities,
-    /// Why the agent's release was rejected, unless it has had a session since.
+    /// Why the hub refused the agent's last connection because its software release is incompatible. Cleared when the
+    /// agent connects successfully.
     pub incompatibility: Option<String>,
-    /// The process that had the latest session, if the agent could tell.
+    /// Identifies the agent process that opened the latest session, so that the hub can tell a reconnect from a
+    /// restart. `None` if the agent did not report its process.
     #[serde(default)]
     pub process: Option<ProcessId>,
-    /// Whether the agent's provider has given it up, so that it cannot connect again.
+    /// Whether the agent has been permanently taken out of service by its provider. A retired agent cannot connect
+    /// again.
     #[serde(default)]
     pub is_retired: bool,
 }
@@ -143,7 +148,8 @@ pub struct Agents {
     agents: CowMap<AgentId, Arc<Agent>>,
     by_key: CowMap<[u8; 32], AgentId>,
     sessions: CowSet<(NodeId, AgentId)>,
-    /// Anchors that have connected at least once and have not been removed.
+    /// The anchors (agents that the operator trusts to settle disputes) that have connected at least once and have not
+    /// been removed.
     anchors: CowSet<AgentId>,
 }
 
@@ -158,7 +164,8 @@ impl Index<AgentId> for Agents {
 }
 
 impl Agents {
-    /// Returns an enrolled agent, unless it has been forgotten.
+    /// Returns an enrolled agent, or `None` if it is unknown or has been dropped from the state after a long time
+    /// offline.
     pub fn get(&self, id: AgentId) -> Option<&Agent> {
         self.agents.get(&id).map(|agent| &**agent)
     }
@@ -189,7 +196,8 @@ impl Agents {
         wrapped.take(self.sessions.len() as usize).map(|(_, id)| *id)
     }
 
-    /// Returns the anchors that have connected at least once and have not been removed.
+    /// Returns the anchors (agents that the operator trusts to settle disputes) that have connected at least once and
+    /// have not been removed.
     pub(crate) fn anchors(&self) -> impl Iterator<Item = AgentId> {
         self.anchors.iter().copied()
     }
@@ -198,7 +206,7 @@ impl Agents {
         self.anchors.contains(&id)
     }
 
-    /// Stops relying on a removed agent as an anchor.
+    /// Takes an agent that has been removed off the list of anchors, the trusted agents that settle disputes.
     pub(crate) fn retire_anchor(&mut self, id: AgentId) {
         self.anchors.remove(&id);
     }
@@ -265,7 +273,10 @@ impl Agents {
     pub(crate) fn require_room(&self, id: ProviderId) -> Admitted {
         ensure(self.agent_counts.get(&id).is_none_or(|count| *count < PROVIDER_AGENTS_MAX), || {
             Rejection::QuotaExceeded {
-                detail: alloc::format!("provider {id} already has {PROVIDER_AGENTS_MAX} agents"),
+                detail: alloc::format!(
+                    "provider {id} already has {PROVIDER_AGENTS_MAX} agents, which is the limit for enrolling with a \
+                     reusable token"
+                ),
             }
         })
     }
@@ -300,13 +311,17 @@ impl Agents {
             // The node that received the request has verified the signature, and so does every offline replay.
             Event::AgentKeyReplaced(e) => {
                 let is_current = self.require(e.agent)?.public_key == e.replaces;
-                ensure(is_current, || Rejection::internal("the new key must be signed with the current one"))?;
+                ensure(is_current, || {
+                    Rejection::internal("an agent's new public key must be signed with its current key")
+                })?;
                 self.require_unused_key(&e.public_key)
             }
             Event::PoolPolled(e) => self.require_provider(e.provider).and_then(|()| self.pools.admit(e)),
             Event::AgentJoined(e) => self.admit_session(e),
             Event::AgentRejected(e) => {
-                ensure(self.require(e.agent)?.session.is_none(), || Rejection::internal("the agent is connected"))?;
+                ensure(self.require(e.agent)?.session.is_none(), || {
+                    Rejection::internal("cannot record a refused connection for an agent that is currently connected")
+                })?;
                 check_name("/release", &e.release)?;
                 check_name("/reason", &e.reason)
             }
@@ -334,9 +349,11 @@ impl Agents {
         // `crashed` has the leases that were running when the agent's previous process crashed, and `held` has those
         // that the agent kept running while it was disconnected.
         ensure(e.crashed.len() <= limits::CRASHED_SHARDS_MAX && e.crashed.is_sorted_by(|a, b| a < b), || {
-            Rejection::out_of_range("/crashed", "expected at most 256 leases in ascending order")
+            Rejection::out_of_range("/crashed", "expected at most 256 leases of crashed shards, in ascending order")
         })?;
-        ensure(e.held.len() <= limits::LISTED_ATTEMPTS_MAX, || Rejection::internal("too many held leases"))?;
+        ensure(e.held.len() <= limits::LISTED_ATTEMPTS_MAX, || {
+            Rejection::internal("the connecting agent lists more running leases than the limit allows")
+        })?;
         let Capabilities { host, cpu_class, gpu, region, software, kinds, commands, release, features, .. } =
             &e.capabilities;
         ensure(features.as_ref().is_none_or(Features::is_valid), || {
@@ -476,7 +493,8 @@ impl Agents {
         agent.drain = drain;
     }
 
-    /// Stops waiting for a disconnected agent to return.
+    /// Deletes the record of an agent's recent disconnect, so that the agent does not count as missing when the hub
+    /// decides whether to pause or resume all leases.
     pub(crate) fn end_loss(&mut self, id: AgentId) {
         if let Some(lost) = self[id].lost {
             self.losses.remove(id, lost.index);

@@ -29,10 +29,11 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The highest index at which an incarnation may start. It leaves room below 2^53, the limit of exact JSON numbers.
+/// The highest event index at which the log may resume after a recovery or a restore. It leaves room for further events
+/// below 2^53, the limit of exact JSON numbers.
 const INCARNATION_MAX: EventIndex = EventIndex(1 << 52);
 
-/// How long a decision step that has panicked is skipped before it is tried again.
+/// How long a step of the rules that derive decisions is skipped after it has panicked, before it is tried again.
 pub const SUSPENSION: DurationMs = DurationMs(60_000);
 
 /// The position and the time of the event being applied.
@@ -43,7 +44,7 @@ pub(crate) struct Now {
     pub at: Timestamp,
     /// The monotonic time, which keeps running during outages.
     pub elapsed: Elapsed,
-    /// The reading of the lease clock.
+    /// The reading of the lease clock, on which leases expire. That clock stops during the hub's outages.
     pub lease: Deadline,
 }
 
@@ -103,7 +104,7 @@ pub struct Pruned {
     pub at: Timestamp,
 }
 
-/// A `rules.faulted` event, with its position and log time.
+/// A `rules.faulted` event, which reports a bug in the hub's rules, with its position in the log and its time.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct RecordedFault {
     pub index: EventIndex,
@@ -125,13 +126,13 @@ pub struct Cluster {
     storage_outage: Option<StorageOutage>,
     /// When the latest outage of any kind ended.
     last_outage_end: Now,
-    /// The last event covered by a `state.rooted` event.
+    /// The event after which the digests of the state were last computed and recorded in a `state.rooted` event.
     rooted_upto: EventIndex,
     last_fault: Option<RecordedFault>,
-    /// When each step's latest suspension ends.
+    /// For each step of the rules that has panicked, the time until which the step is skipped.
     suspensions: BTreeMap<Step, Elapsed>,
     versions: Versions,
-    /// How many voters a declared cluster is waiting for, until it has formed.
+    /// If the cluster was founded for a fixed number of nodes and they are not all voters yet, that number.
     #[serde(default)]
     awaited_voter_count: Option<u32>,
 }
@@ -182,15 +183,17 @@ impl Cluster {
         self.invites.insert(e.token_digest, Invite { index, expires_at: e.expires_at, spent: None, created_with });
     }
 
-    /// Returns the number of voters that the cluster needs before it accepts work, or `None` if it accepts work.
+    /// Returns the number of voting nodes that the cluster needs before it accepts work, or `None` if it already
+    /// accepts work.
     ///
-    /// A declared cluster begins with one node. If it acknowledged a write then, the loss of a single disk would lose
-    /// that write, although its operator has asked for several.
+    /// A cluster that is founded for several nodes still begins with one. If it acknowledged a write then, the loss of
+    /// a single disk would lose that write, although the operator has asked for several copies.
     pub fn awaited_voter_count(&self) -> Option<u32> {
         self.awaited_voter_count
     }
 
-    /// Returns whether this is a declared cluster whose nodes have not all voted yet.
+    /// Returns whether the cluster was founded for a fixed number of nodes, and is still waiting for some of them to
+    /// join as voters. It accepts no work until then.
     pub fn is_forming(&self) -> bool {
         self.awaited_voter_count.is_some()
     }
@@ -224,12 +227,13 @@ impl Cluster {
         self.members().map(|(_, node)| node.archived_upto).max().unwrap_or_default()
     }
 
-    /// Returns the most recent bug in the rules.
+    /// Returns the most recent `rules.faulted` event, which reports a bug in the hub's rules, or `None` if there has
+    /// been none.
     pub fn last_fault(&self) -> Option<&RecordedFault> {
         self.last_fault.as_ref()
     }
 
-    /// Returns the decision steps that are skipped at log time `at`.
+    /// Returns the steps of the rules that are skipped at log time `at`, because they have panicked recently.
     pub fn suspended_steps(&self, at: Timestamp) -> impl Iterator<Item = Step> {
         let elapsed = self.timeline.now().elapsed_at(at);
         self.suspensions.iter().filter(move |(_, until)| elapsed < **until).map(|(step, _)| *step)
@@ -257,12 +261,13 @@ impl Cluster {
         self.timeline.time_of(deadline)
     }
 
-    /// Returns the reading of the lease clock at the date `at`, which is also the deadline that passes then.
+    /// Converts the date `at` to a deadline on the lease clock, which stops during the hub's outages.
     pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
         self.timeline.deadline(at)
     }
 
-    /// Returns the cluster's format and releases.
+    /// Returns the version of the cluster's log and state format, its software release, and the progress of any
+    /// upgrade.
     pub fn versions(&self) -> &Versions {
         &self.versions
     }
@@ -328,49 +333,63 @@ impl Cluster {
             // These facts need no membership check, because a leader that has been removed from the cluster keeps
             // working until it has handed over.
             Event::LeaderResumed(_) | Event::ClockRead(_) => Ok(()),
-            Event::StorageChanged(e) => {
-                ensure(e.fault != self.storage_fault(), || Rejection::internal("the storage has not changed"))
-            }
+            Event::StorageChanged(e) => ensure(e.fault != self.storage_fault(), || {
+                Rejection::internal(
+                    "a `storage.changed` event must report a different storage condition than the current one",
+                )
+            }),
             Event::NodeInvited(e) => ensure(!self.invites.contains(&e.token_digest) && e.expires_at > at, || {
-                Rejection::internal("an invite needs a new token and an expiry in the future")
+                Rejection::internal("a join token for a node must be unique and must expire in the future")
             }),
             Event::NodeInviteRevoked(e) => {
                 let (_, invite) =
                     self.invite_at(e.invite).ok_or_else(|| Rejection::not_found(format!("join token {}", e.invite)))?;
                 match invite.spent {
-                    Some(node) => {
-                        Err(Rejection::invalid_transition("revoke the token", format!("{node} has joined with it")))
-                    }
+                    Some(node) => Err(Rejection::invalid_transition(
+                        "revoke the token",
+                        format!("{node} has already joined the cluster with it"),
+                    )),
                     None => Ok(()),
                 }
             }
             Event::NodeAdmitted(e) => self.admit_node(e),
-            Event::ClusterDeclared(_) => {
-                ensure(committed == 0, || Rejection::internal("only the first batch can declare a cluster"))
-            }
+            Event::ClusterDeclared(_) => ensure(committed == 0, || {
+                Rejection::internal("a cluster's planned number of nodes can be set only in the first batch of its log")
+            }),
             Event::ClusterFormed(e) => {
                 let member_count = self.members().filter(|(id, _)| e.voters.contains(id)).count();
                 ensure(self.awaited_voter_count.is_some_and(|count| member_count >= count as usize), || {
-                    Rejection::internal("a declared cluster forms once, when all of its nodes vote")
+                    Rejection::internal(
+                        "a cluster can be marked as formed only once, and only after all of its planned nodes have \
+                         become voters",
+                    )
                 })
             }
             Event::NodeRemoved(e) => {
                 self.require_member(e.node)?;
                 ensure(self.members().any(|(id, _)| id != e.node), || Rejection::QuorumAtRisk {
-                    detail: "the last voter cannot be removed".into(),
+                    detail: "the last voter cannot be removed, because the cluster needs at least one voting node"
+                        .into(),
                 })
             }
             Event::SegmentArchived(e) => {
                 let is_next = e.first.0 == self.require_member(e.node)?.archived_upto.0 + 1;
                 ensure(is_next && e.first <= e.last && e.last.0 <= committed, || {
-                    Rejection::internal("archive segments must be contiguous")
+                    Rejection::internal(
+                        "an archive segment must start right after the node's previous segment, and contain only \
+                         committed events",
+                    )
                 })
             }
             Event::LogPruned(e) => {
                 let first = EventIndex(self.pruned.last.0 + 1);
                 let archived = self.archived_by_any();
                 let rejected = |why: String| Rejection::invalid_transition("prune", why);
-                ensure(e.first == first, || rejected(format!("the export must start at event {first}")))?;
+                ensure(e.first == first, || {
+                    rejected(format!(
+                        "the export must start at event {first}, the first event that has not been pruned"
+                    ))
+                })?;
                 ensure(e.first <= e.last && e.last <= archived, || {
                     rejected(format!("the export must end within the archive, which ends at event {archived}"))
                 })
@@ -379,12 +398,15 @@ impl Cluster {
         }
     }
 
-    /// Checks a recovery. `latest` is the last event applied, and `committed` as for [`Cluster::admit`].
+    /// Validates an event that restarts the cluster from one node's log. `latest` is the last event applied, and
+    /// `committed` is the number of events before the current batch.
     pub(crate) fn admit_recovery(&self, e: &ClusterRecovered, latest: EventIndex, committed: u64) -> Admitted {
         self.require_member(e.node)?;
         ensure(latest.0 == committed, || Rejection::internal("a recovery must be the first event of its batch"))?;
         ensure(e.incarnation.0 > committed + 1 && e.incarnation <= INCARNATION_MAX, || {
-            Rejection::internal("an incarnation must start after the end of the log and below index 2^52")
+            Rejection::internal(
+                "after a recovery, the log must resume at an index beyond its previous end and no higher than 2^52",
+            )
         })
     }
 

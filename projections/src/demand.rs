@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 pub use forge_contract::units::size;
 
-/// The longest estimated run time at which a shard counts as short, and so may be prefetched.
+/// The longest estimated run time at which a shard counts as short. A short shard may be prefetched: sent to an agent
+/// before the agent has a free CPU.
 const SHORT_SHARD_NS_MAX: u64 = 2_000_000_000;
 
 /// How a shard shares its agent with others.
@@ -24,15 +25,18 @@ pub enum Sharing {
     Prefetched,
     /// The shard is assigned only when its resources are free, and they are reserved from then on.
     Reserved,
-    /// The shard runs alone, because it is suspected of crashing agents or keeps meeting shortages.
+    /// The shard gets an agent to itself, because it is suspected of crashing agents, or because its agents keep
+    /// running short of resources while they run it.
     Exclusive,
 }
 
-/// What the project and an agent's owner both have to allow before the agent runs a job's tasks.
+/// The permissions that a job's tasks need from an agent's owner: to run the project's code, and to use the network,
+/// secrets, volumes or a user's folder. The project has to allow the agent's provider too.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct ConsentNeeded {
     pub project: ProjectId,
-    /// The project's name when the job was planned. An owner may list that instead of its ID.
+    /// The project's name when the job was planned. An agent's owner may allow a project by this name instead of by its
+    /// ID.
     pub project_name: String,
     pub network: bool,
     pub secrets: Vec<String>,
@@ -42,7 +46,8 @@ pub struct ConsentNeeded {
 }
 
 impl ConsentNeeded {
-    /// Returns whether the tasks run in place, in a folder that none of the `given` writable volumes contains.
+    /// Returns whether the tasks run directly in the submitter's folder, and none of the writable volumes that an agent
+    /// offers in `given` contains that folder.
     pub(crate) fn lacks_folder(&self, given: &CommandConsent) -> bool {
         let Some(UserFolder { path, .. }) = &self.in_place else { return false };
         !given.volumes.iter().any(|(entry, volume)| {
@@ -63,29 +68,34 @@ impl ConsentNeeded {
 /// A job's requirements, raised to what the shards of one of its stages need.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub struct Demand {
-    /// The kind that the agent must accept, or `None` for no such condition.
+    /// The kind of job that the agent must accept, or `None` if the agent's accepted kinds do not matter.
     pub kind: Option<String>,
     pub required: Requirements,
     pub sharing: Sharing,
     /// The agents that keep failing the job's tasks, in ascending order.
     pub excluded: Vec<AgentId>,
-    /// Set if the shards are tasks.
+    /// The permissions that the shards need if they are tasks, which run the client's own code. `None` for a built-in
+    /// kind.
     pub consent: Option<ConsentNeeded>,
-    /// The adapter version and the task options that the agent must know.
+    /// The features that the agent's software must support: the version of the job's kind, and any options that its
+    /// tasks use.
     pub features: Features,
 }
 
 impl Demand {
-    /// Returns a job's kind, adapter version and requirements. [`World::demand_of`](crate::World::demand_of) adds
-    /// what follows from its spec.
+    /// Returns what a job demands of an agent according to its submission alone: its kind, the version of that kind,
+    /// and the client's requirements. [`World::demand_of`](crate::World::demand_of) adds what follows from the job's
+    /// spec.
     pub fn of_job(job: &JobSubmitted) -> Demand {
         let features = Features::from_iter([Features::adapter(&job.kind, job.adapter_version)]);
         Demand { kind: Some(job.kind.clone()), features, ..job.requirements.clone().into() }
     }
 
-    /// Raises a job's demand to that of shards for which its adapter estimates these resources and this run time.
+    /// Returns what the shards of one stage demand of an agent: the job's demand, with each resource raised to at least
+    /// the `estimate` for one shard.
     ///
-    /// Tasks count as long until they have been measured.
+    /// The estimated run time `shard_cost_ns` decides whether the shards are short enough to be sent to an agent before
+    /// it has a free CPU. Tasks count as long until their run times have been measured.
     pub fn for_stage(self, estimate: Resources, shard_cost_ns: u64) -> Demand {
         let mut demand = self;
         let required = &mut demand.required;
@@ -105,7 +115,8 @@ impl Demand {
         demand
     }
 
-    /// Returns the folder and its user, if the tasks run in place.
+    /// Returns the submitter's folder and user if the tasks run in place, that is, directly in that folder on a shared
+    /// disk.
     pub fn in_place(&self) -> Option<&UserFolder> {
         self.consent.as_ref()?.in_place.as_ref()
     }
@@ -116,7 +127,8 @@ impl Demand {
 
     /// Returns how the shards share an agent, depending on whether they `are_short`.
     pub(crate) fn sharing_if(&self, are_short: bool) -> Sharing {
-        // A lost agent takes all of its tasks in place with it, so none waits in its queue.
+        // Tasks that run in place are never prefetched. If an agent is lost, all such tasks that it holds are lost too,
+        // even those that were only waiting in its queue.
         if are_short && self.required.gpu.is_none() && self.in_place().is_none() {
             Sharing::Prefetched
         } else {
@@ -124,8 +136,8 @@ impl Demand {
         }
     }
 
-    /// Returns the demand without its CPUs, memory and disk space. Work of one *requirement class* differs only in
-    /// size.
+    /// Returns the demand with its amounts of CPUs, memory and disk space set to zero. What remains is the *requirement
+    /// class*, by which the scheduler's queue is indexed. Shards of one class differ only in those amounts.
     pub fn requirement_class(&self) -> Demand {
         let mut requirement_class = self.clone();
         requirement_class.required.cpus = 0;

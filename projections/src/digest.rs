@@ -10,9 +10,11 @@ pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Digest {
     postcard::serialize_with_flavor(value, BufferedHasher::default()).expect("the state is always serializable")
 }
 
-/// Implements `root`, the digest of a struct, from the roots of the fields before the semicolon and the values of those
-/// after it. A field that is left out is a compile error, unless `except` names it: the current batch's pending work is
-/// not part of the state.
+/// Implements `root`, a method that returns the digest of a struct in the state.
+///
+/// The fields before the semicolon contribute the digests from their own `root` methods, and the fields after it
+/// contribute their values. Leaving a field out is a compile error, unless it is listed after `except`. That is for
+/// temporary data of the current event batch, which is not part of the state.
 macro_rules! impl_root {
     ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $($pending_work:ident),+)?) => {
         impl $type {

@@ -22,7 +22,7 @@ pub const ADMIN: UserId = UserId(ADMIN_KEY.0);
 
 /// The name of the provider that stands for a team's own machines.
 pub const TEAM: &str = "team";
-/// The ID of that provider in a declared cluster.
+/// The ID of the `team` provider, which is created only in a cluster that sets itself up (see `Declared`).
 const TEAM_PROVIDER: ProviderId = ProviderId(6);
 
 /// The cluster-specific inputs to the first batch of a log.
@@ -32,11 +32,13 @@ pub struct Genesis {
     pub public_key: [u8; 32],
     /// Digest of the admin key's secret.
     pub admin_key: Digest,
-    /// `None` for a cluster that an operator sets up by hand.
+    /// The settings of a cluster that sets itself up for one team, or `None` for a cluster that an operator sets up by
+    /// hand.
     pub declared: Option<Declared>,
 }
 
-/// What a declared cluster needs in order to run jobs without any further set-up.
+/// The settings with which a new cluster sets itself up for one team, so that it can run jobs as soon as its
+/// `node_count` nodes have joined.
 #[derive(Clone, Copy, Debug)]
 pub struct Declared {
     pub node_count: u32,
@@ -95,7 +97,8 @@ pub fn first_batch(
     World::default().derive_batch(Clocks::steady(at), salt, facts, adapters)
 }
 
-/// Returns the facts that set a declared cluster up for one team, as its admin would otherwise have to.
+/// Returns the facts that set a new cluster up for one team, as its admin would otherwise have to: a provider, a
+/// reusable enrolment token, permission to run the default project there, unlimited credits, and the number of nodes.
 fn declared_facts(declared: Declared) -> [Fact; 5] {
     let as_admin =
         |event: Event| Fact { origin: Some(RequestOrigin { key: Some(ADMIN_KEY), ..RequestOrigin::default() }), event };

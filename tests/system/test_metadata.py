@@ -265,7 +265,7 @@ def test_metadata_of_files_is_joined_as_by_xarray(hub: LocalClient, tmp_path: Pa
     assert said.endswith("between the members: `:history`")
 
     parts[1].isel(site=[1, 2, 0]).to_netcdf(paths[1], format=format)
-    with pytest.raises(ForgeError, match=r"its labels \(`site`\) do not match"):
+    with pytest.raises(ForgeError, match=r"point labels \(`site`\) do not match"):
         submit().result()
 
 

@@ -37,7 +37,8 @@ fn help_of_kind() -> Option<String> {
     Some(kind_help::text(&spec_arguments::describe(&request.kind?)?, &request.pairs))
 }
 
-/// Returns the command line, with a `--` that leaves all options after `sbatch` to it. Its `-o` is not ours.
+/// Returns the command line, with `--` inserted after the `sbatch` subcommand. All later options are then read as
+/// Slurm's, so that its `-o`, for example, is not taken for the global option of `forge`.
 fn arguments() -> Vec<OsString> {
     let mut words = Vec::from_iter(std::env::args_os());
     if let Some(position) = words.iter().position(|word| word == "sbatch")

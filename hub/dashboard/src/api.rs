@@ -32,7 +32,7 @@ pub struct Api {
     pub project: Option<String>,
     /// The point in time to read, as the `at` parameter; defaults to now.
     pub at: Option<String>,
-    /// Whether `at` is the end of an exported log, where the present is the same state.
+    /// Whether `at` is the last event of an exported log. The state at that time is then also the current state.
     pub is_at_end: bool,
     context: Extensions,
 }
@@ -53,7 +53,8 @@ impl Api {
         (self.node.now)()
     }
 
-    /// Restarts the time limit of its requests, for a download that outlasts the request that started it.
+    /// Restarts the deadline for this client's API requests. A long download calls this, because it outlasts the
+    /// deadline of the page request that started it.
     pub fn renew_deadline(&mut self) {
         (self.node.renew_deadline)(&mut self.context);
     }
@@ -73,7 +74,8 @@ impl Api {
         json(self.get_raw(&path.to_string()).await?).await
     }
 
-    /// Lists events without their causes, which would take a replay. Also returns the hub's warning, if there is one.
+    /// Fetches a page of events without the links to the events that caused them, because finding those needs a replay
+    /// of the log. Also returns the hub's warning header, if there is one.
     pub async fn events(&self, path: &str) -> Result<(Page<LogEntry>, Option<String>), Problem> {
         let headers =
             HeaderMap::from_iter([(HeaderName::from_static("prefer"), HeaderValue::from_static(WITHOUT_REPLAY))]);
@@ -88,7 +90,8 @@ impl Api {
         self.send(Method::GET, path, HeaderMap::new(), Body::empty()).await
     }
 
-    /// Like [`Api::get`], but shares the response with other pages of the API key `key_id`. For expensive queries.
+    /// Like [`Api::get`], but caches the response for up to a second, so that open pages with the same API key `key_id`
+    /// share one request. Use it for expensive queries.
     pub async fn get_cached<T: DeserializeOwned>(&self, path: &str, key_id: &str) -> Result<T, Problem> {
         let cache_key = format!("{key_id} {:?} {:?} {path}", self.project, self.at);
         if let Some(body) = self.node.cache.get(&cache_key) {
@@ -115,7 +118,8 @@ impl Api {
         }
     }
 
-    /// Like [`Api::get`], but returns `None` if the resource is forbidden, missing or has no history.
+    /// Like [`Api::get`], but returns `None` if the resource is forbidden or missing, or cannot be read as of a past
+    /// time.
     pub async fn get_if_allowed<T: DeserializeOwned>(&self, path: impl Display) -> Result<Option<T>, Problem> {
         match self.get(path).await {
             Ok(found) => Ok(Some(found)),
@@ -160,7 +164,9 @@ impl Api {
         }
     }
 
-    /// Returns whether a resource that has no history is known to be unchanged since [`Api::at`].
+    /// Returns whether `path` should be requested without the `at` parameter. That is the case for resources that
+    /// cannot be read as of a past time, but are known not to have changed since [`Api::at`]: blobs, and the tasks of a
+    /// job at the end of an exported log.
     fn is_same_as_now(&self, path: &str) -> bool {
         let job_subresource = path.strip_prefix("/v1/jobs/").and_then(|rest| rest.split(['/', '?']).nth(1));
         path.starts_with("/v1/blobs/") || (self.is_at_end && job_subresource == Some("tasks"))

@@ -11,7 +11,7 @@ use crate::security::PageResult;
 
 pub const LOGO: &str = include_str!("../assets/icon.svg");
 
-/// Name, content type and content.
+/// The dashboard's static files, each as its name, content type and content.
 const FILES: [(&str, &str, &str); 4] = [
     ("style.css", "text/css; charset=utf-8", include_str!("../assets/style.css")),
     ("live.js", "text/javascript; charset=utf-8", include_str!("../assets/live.js")),

@@ -13,13 +13,14 @@ pub use forge_charts::Scale;
 
 /// Height of a chart, in pixels.
 const HEIGHT: f64 = 260.0;
-/// The least that the axis of a [`time_series`] spans, so that the first few bars do not fill it.
+/// Minimum number of minutes on the x axis of a [`time_series`], so that the first few bars do not fill the whole
+/// chart.
 const MINUTES_MIN: usize = 30;
 /// How many days [`daily_credits`] shows.
 pub const DAYS: usize = 30;
 const DAY_MS: u64 = 86_400_000;
 
-/// A titled chart, with its data in a disclosure below it.
+/// Renders a chart with its title, and a collapsible table of its data below it. `is_open` expands the table.
 pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup {
     html! {
         figure {
@@ -30,7 +31,7 @@ pub fn chart(title: &str, chart: &Chart, data: &Table, is_open: bool) -> Markup 
     }
 }
 
-/// Line charts that share their x axis, with their data in a disclosure below them.
+/// Renders line charts that share their x axis, with a collapsible table of their data below them.
 pub fn lines(title: &str, lines: &Lines) -> Markup {
     html! {
         figure {
@@ -76,7 +77,7 @@ pub fn daily_credits<'a>(title: &str, clock: &Clock, amounts: impl Iterator<Item
     chart(title, &Chart { x_label, bars, notes, ..Chart::default() }, &data, false)
 }
 
-/// Renders a chart's data. If the rows have bars, they are scaled to the longest.
+/// Renders a chart's data as an HTML table. If the rows have bars, these are scaled relative to the longest bar.
 pub fn table(table: &Table) -> Markup {
     // Starting above zero avoids a division by zero.
     let longest = table.bars.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
@@ -106,7 +107,7 @@ pub fn table(table: &Table) -> Markup {
     }
 }
 
-/// An interval in a [`lane`]. `start` and `end` are fractions of its width.
+/// One coloured interval in a row of a Gantt chart (a [`lane`]). `start` and `end` are fractions of the row's width.
 pub struct Segment {
     pub name: String,
     pub class: &'static str,

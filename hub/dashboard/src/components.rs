@@ -54,7 +54,8 @@ pub fn name_of(job: &Job) -> &str {
     job.name.as_deref().unwrap_or(&job.id)
 }
 
-/// Renders whichever applies of the job's error, result, waiting reason and progress.
+/// Renders a short summary of a job for a list. It shows the first of these that the job has: its error, its result,
+/// why it is waiting, or its progress.
 pub fn job_summary(job: &Job) -> Markup {
     html! {
         @if let Some(error) = &job.error {

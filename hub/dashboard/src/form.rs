@@ -9,9 +9,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// The unit of the fields for memory and disk space.
+/// Bytes per GiB, which is the unit of the form fields for memory and disk space.
 pub const GIB: f64 = (1u64 << 30) as f64;
-/// The limits of a job that forms have fields for.
+/// The job limits that can be set in the dashboard's forms.
 pub const LIMITS: [JobLimit; 2] = [JobLimit::MaxCredits, JobLimit::Deadline];
 
 /// The names and values of a URL-encoded form, in order.
@@ -19,7 +19,7 @@ pub const LIMITS: [JobLimit; 2] = [JobLimit::MaxCredits, JobLimit::Deadline];
 pub struct Form(pub Vec<(String, String)>);
 
 impl Form {
-    /// Returns those of the [`LIMITS`] that are filled in.
+    /// Returns the values of the job limits ([`LIMITS`]) that the user has filled in.
     pub fn limits(&self) -> BTreeMap<JobLimit, Value> {
         LIMITS.into_iter().filter_map(|limit| Some((limit, self.non_empty(limit.name())?.into()))).collect()
     }

@@ -1,4 +1,4 @@
-//! The page layout (navigation bar, user menu and footer) and the pages that have none.
+//! The page layout (navigation bar, user menu and footer), and the pages that are shown without it, such as errors.
 
 use crate::assets;
 use crate::components::sentence;
@@ -20,7 +20,7 @@ const TABS: [(&str, &str, Permission); 6] = [
     ("/cluster", "Cluster", Permission::ObserveCluster),
 ];
 
-/// The tabs of a provider key: path and label.
+/// The navigation tabs for someone who has logged in with a provider's API key, each as a path and a label.
 const PROVIDER_TABS: [(&str, &str); 3] = [("/agents", "Agents"), ("/providers", "Earnings"), ("/log", "Log")];
 
 /// The content of a page, without the layout.
@@ -208,7 +208,8 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
     response
 }
 
-/// Renders a page that immediately navigates to `path`, which makes that request same-site.
+/// Renders a page that immediately navigates to `path`. Unlike an HTTP redirect, this makes the next request same-site,
+/// so the browser sends its `SameSite=Strict` session cookie.
 pub fn client_redirect(path: &str) -> Response {
     let page = html! {
         (DOCTYPE)

@@ -51,11 +51,13 @@ pub struct Node {
     pub renew_deadline: fn(&mut Extensions),
     /// Index of the last event that the node has applied.
     pub applied: watch::Receiver<EventIndex>,
-    /// Changes when running shards make progress, which produces no event.
+    /// Signals that running shards have made progress. Progress adds no event to the log, so `applied` does not show
+    /// it.
     pub progress: watch::Receiver<()>,
     pub now: Box<dyn Fn() -> Timestamp + Send + Sync>,
     pub login_links: LoginLinks,
-    /// The directory in which the dashboard's sessions outlast a restart.
+    /// The directory in which login sessions are stored, so that they survive a restart. With `None`, they are kept
+    /// only in memory.
     pub sessions_dir: Option<PathBuf>,
     /// Whether cookies get the `Secure` attribute.
     pub serves_tls: bool,
@@ -71,7 +73,7 @@ struct Site {
     throttle: Throttle,
     cache: ResponseCache,
     sessions: SessionStore,
-    /// Limits the arrays in memory, each of which can take 100 MB.
+    /// Limits how many result arrays are in memory at once for drawing images, because each can take 100 MB.
     arrays: Arc<Semaphore>,
 }
 
@@ -86,7 +88,8 @@ impl Deref for Site {
 /// The [`routes`] that upload or download a file, and so need the deadline of a transfer.
 pub const TRANSFER_ROUTES: [&str; 4] =
     ["/files", "/files/{digest}", "/jobs/{id}/input", "/jobs/{id}/tasks/{number}/file"];
-/// The [`routes`] that delete jobs, which have to settle first.
+/// The [`routes`] that delete jobs. They need a longer request deadline, because a deletion waits for the jobs' last
+/// results to be signed by their agents.
 pub const DELETION_ROUTES: [&str; 2] = ["/jobs/{id}/delete", "/groups/{id}/delete"];
 
 /// Returns the router for all pages and static assets.

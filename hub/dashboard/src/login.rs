@@ -135,8 +135,8 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
     )
 }
 
-/// Ends the session without using its API key. Someone who has stolen the session could exhaust that key's rate limit,
-/// and so prevent the logout.
+/// Logs out by ending the session. It sends no request with the session's API key, because someone who has stolen the
+/// session could otherwise prevent the logout by exhausting that key's rate limit.
 pub async fn log_out(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions) -> PageResult {
     let anonymous = Api::new(node.clone(), "", &context)?;
     let version: Version = anonymous.get("/version").await?;

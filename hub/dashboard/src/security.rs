@@ -10,7 +10,7 @@ use forge_api::{Code, Problem};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Allows resources from this node only, and no inline scripts or styles.
+/// The dashboard's Content Security Policy. It allows resources from this node only, and no inline scripts or styles.
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; media-src 'self'; \
     connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
@@ -63,7 +63,8 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     // Take the problem out of the response, or the node would render it as JSON.
     if let Some(problem) = response.extensions_mut().remove::<Problem>() {
         response = match problem.code {
-            // A relayed request carries its key in a header, so logging in would not help.
+            // A request that `forge dashboard` has relayed carries its API key in a header, so logging in would not
+            // help.
             Code::Unauthenticated if is_relayed => layout::problem(&problem, theme),
             // Browsers omit a `SameSite=Strict` cookie on links from other sites, but send it after our own redirect.
             Code::Unauthenticated if is_read && fetch_site.is_some_and(|site| site == "cross-site") => {

@@ -26,7 +26,8 @@ const CLUSTER_CHARS: usize = 8;
 pub struct Session {
     pub api: Api,
     pub key: Key,
-    /// Whether `forge dashboard` supplies the key, so that there is no login to end.
+    /// Whether the request came through the local proxy of `forge dashboard`, which adds the API key itself. There is
+    /// then no login, and so no "Log out" button.
     pub is_relayed: bool,
     /// The selected project; `None` for a provider key.
     pub project: Option<Project>,
@@ -54,7 +55,8 @@ impl Session {
         self.key.provider.is_some()
     }
 
-    /// Returns whether to offer receipts. They describe the present, and an exported log has no key to sign them.
+    /// Returns whether to offer downloads of signed receipts, which only the live view does. A receipt describes the
+    /// current state, and a node that serves an exported log has no key to sign one.
     pub fn has_receipts(&self) -> bool {
         self.past.is_none()
     }
@@ -70,12 +72,13 @@ impl Session {
         self.may_change(Permission::ChangeJobs) && (may_change_any_job || job.owner_id == self.key.user)
     }
 
-    /// Returns whether the key has a permission, at least for what is its own.
+    /// Returns whether the user's API key has a permission, even if it applies only to the user's own jobs or agents.
     pub fn may(&self, permission: Permission) -> bool {
         self.key.credential().may(permission)
     }
 
-    /// Returns whether pages show credits and trust levels, which they do unless the selected project is unlimited.
+    /// Returns whether pages show credits and agents' trust levels. Both are hidden if the selected project has
+    /// unlimited credits.
     pub fn shows_credits(&self) -> bool {
         self.project.as_ref().is_none_or(|project| !project.unlimited)
     }

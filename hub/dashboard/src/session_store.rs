@@ -1,20 +1,21 @@
 //! The sessions of logged-in browsers, which outlast a restart of the node.
 //!
-//! A session has its API key only encrypted with its token, which only the browser keeps. So the files are of no use to
-//! whoever reads the node's disk.
+//! Each stored API key is encrypted with its session's token, which only the browser has. The files are therefore
+//! useless to someone who reads the node's disk.
 
 use crate::tokens::{self, Tokens};
 use forge_api::key::{self, ApiKey};
 use forge_event::{Digest, Timestamp};
 use std::path::PathBuf;
 
-/// Domain separator, so that a token's one-time pad differs from its stored digest.
+/// A prefix for hashing a session token into the one-time pad that encrypts its API key. It makes the pad differ from
+/// the token's plain digest, which is stored on disk.
 const PAD_CONTEXT: &str = "forge-hub dashboard session pad v1";
 
 pub struct SessionStore(Tokens);
 
 impl SessionStore {
-    /// Loads the sessions in `dir`. Without one, sessions end with the process.
+    /// Loads the login sessions that are stored in `dir`. If `dir` is `None`, sessions are kept only in memory.
     pub fn open(dir: Option<PathBuf>) -> SessionStore {
         SessionStore(dir.map(Tokens::open).unwrap_or_default())
     }
@@ -37,7 +38,8 @@ impl SessionStore {
     }
 }
 
-/// Encrypts or decrypts a key's secret, and formats the result as a key with the same ID.
+/// Encrypts or decrypts an API key's secret by XOR with a pad that is derived from the session `token`. The result is
+/// formatted as an API key with the same ID.
 fn apply_pad(mut key: ApiKey, token: &str) -> String {
     let pad = Digest::of(format!("{PAD_CONTEXT} {token}").as_bytes());
     for (byte, mask) in key.secret.iter_mut().zip(pad.0) {

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 /// The descriptions of all job kinds. The first is the default of the job form.
 pub static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(forge_adapters::descriptions);
 
-/// A leaf of a spec: a single value or a list.
+/// One input of the form for a new job. It sets a single value or a list, at the JSON `pointer` in the job's spec.
 pub struct FormField {
     pub pointer: String,
     pub field: &'static Field,
@@ -22,7 +22,8 @@ pub struct FormField {
     pub is_prominent: bool,
 }
 
-/// Returns whether the form is offered for a kind. Nobody can type the pickles of a Python job.
+/// Returns whether jobs of this kind can be submitted with the dashboard's form. Python jobs cannot, because their
+/// specs refer to pickled objects.
 pub fn is_offered(kind: &str) -> bool {
     kind != forge_tasks::python::KIND
 }
@@ -32,7 +33,8 @@ pub fn kind(name: &str) -> &'static Kind {
     KINDS.iter().find(|kind| kind.name == name).unwrap_or(&KINDS[0])
 }
 
-/// Returns the variants that `spec` selects.
+/// Returns the variants of a job kind that `spec` selects. A variant is an alternative with its own fields, such as one
+/// Monte Carlo model.
 pub fn selected_variants(kind: &'static Kind, spec: &Value) -> impl Iterator<Item = &'static Variant> {
     kind.variants.iter().filter(|variant| spec.pointer(variant.selector).is_some_and(|value| value == variant.value))
 }
@@ -129,7 +131,8 @@ pub fn input_text(value: &Value) -> String {
             Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 1e15 => format!("{float:.0}"),
             _ => number.to_string(),
         },
-        // An empty list differs from a missing one: a missing `audio` means all tracks.
+        // An empty list is shown as `[]`, because it differs from a missing list. For example, a missing `audio` list
+        // in an ffmpeg job means all tracks.
         Value::Array(items) if items.is_empty() => "[]".into(),
         Value::Array(items) if items.iter().all(is_plain) => {
             items.iter().map(input_text).collect::<Vec<_>>().join(", ")

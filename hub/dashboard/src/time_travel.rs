@@ -38,7 +38,8 @@ fn with_at(path: &str, at: Option<&str>) -> String {
     if query.is_empty() { page.into() } else { format!("{page}?{query}") }
 }
 
-/// Returns the URL of the job, agent or provider in `path` at its creation, unless `path` already is that URL.
+/// Returns the URL that shows the job, agent or provider in `path` as of the moment of its creation. Returns `None` if
+/// `path` has no ID, or already is that URL.
 ///
 /// An ID is the index of the event that created the object.
 pub fn at_creation(path: &str) -> Option<String> {
@@ -108,7 +109,8 @@ impl PointInTime {
     }
 }
 
-/// Adds the URL-encoded `at` to an HTML-escaped link, unless it has one or its target has no history.
+/// Adds the query parameter `at`, which selects a past state, to an HTML-escaped link. The value must be URL-encoded.
+/// The link is unchanged if it is external, already has `at`, or leads to a page that cannot show the past.
 fn link_with_at(link: &str, at: &str) -> String {
     let has_at = link.contains("?at=") || link.contains("&amp;at=");
     if !link.starts_with('/') || has_at || WITHOUT_HISTORY.iter().any(|prefix| link.starts_with(prefix)) {

@@ -1,6 +1,6 @@
 //! Random tokens that stand for an API key, which itself never goes into a URL or a cookie.
 //!
-//! They belong to one node, so logging in and out works without a quorum.
+//! Each node has its own tokens, which are not replicated, so logging in and out works without a quorum.
 
 use forge_api::key;
 use forge_event::digest::unhex;
@@ -9,7 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of tokens, in all and for one API key. Adding another evicts the oldest.
+/// Maximum number of login tokens on a node. `TOKENS_PER_KEY_MAX` is the limit for one API key. At either limit, adding
+/// a token evicts the oldest.
 const TOKENS_MAX: usize = 4096;
 const TOKENS_PER_KEY_MAX: usize = 32;
 
@@ -43,13 +44,14 @@ impl Entry {
     }
 }
 
-/// Returns the token for a secret.
+/// Formats a random secret as a token of 32 hex digits.
 pub fn spell(secret: [u8; 16]) -> String {
     format!("{:032x}", u128::from_be_bytes(secret))
 }
 
 impl Tokens {
-    /// Loads the tokens in `dir`, and saves further ones there if they expire. The caller has to encrypt their keys.
+    /// Loads the tokens that are saved in `dir`. New tokens that have an expiry time are saved there too. Their API
+    /// keys are written as they are given, so the caller has to encrypt them first.
     pub fn open(dir: PathBuf) -> Tokens {
         let mut entries = Vec::new();
         if let Ok(files) = fs::read_dir(&dir) {

@@ -22,7 +22,8 @@ thread_local! {
     static WAITER: OnceCell<Waiter> = const { OnceCell::new() };
 }
 
-/// A lockstep thread's link to the task that waits for it.
+/// The channels between a thread that runs blocking work in a simulation and the async task that waits for it. The two
+/// use them to take turns.
 struct Waiter {
     paused: SyncSender<()>,
     /// Yields the task's waker whenever the task is polled.
@@ -41,7 +42,8 @@ impl Waiter {
     }
 }
 
-/// Chooses whether work that this thread spawns runs in lockstep with it. For simulations on a single-threaded runtime.
+/// Sets whether blocking work that this thread spawns runs in lockstep with it, so that only one of the two threads
+/// runs at a time. Simulations on a single-threaded runtime enable this to be deterministic.
 pub fn set_lockstep(is_enabled: bool) {
     IS_LOCKSTEP.set(is_enabled);
 }

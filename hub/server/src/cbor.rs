@@ -1,6 +1,7 @@
 //! The encoding of the state's snapshots and of the records in `jobs.redb`: CBOR, with named fields and variants.
 //!
-//! Later releases read both, and a record is never rewritten for them. In any type that they contain:
+//! Later releases have to read both, and records are never rewritten during an upgrade. Every type that they contain
+//! must therefore follow these rules:
 //!
 //! * a new field needs `#[serde(default)]`, and a renamed field or variant needs `#[serde(alias)]`;
 //! * `Option<Option<T>>` and `Option<()>` cannot be used, because CBOR has only one `null`.
@@ -31,7 +32,7 @@ pub fn read<T: DeserializeOwned>(input: &mut dyn Read) -> Result<T, String> {
         ciborium::de::Error::Io(error) => error.to_string(),
         ciborium::de::Error::Syntax(offset) => format!("invalid CBOR at byte {offset}"),
         ciborium::de::Error::Semantic(_, reason) => reason,
-        ciborium::de::Error::RecursionLimitExceeded => "values are nested too deeply".into(),
+        ciborium::de::Error::RecursionLimitExceeded => "the CBOR values are nested too deeply".into(),
     })
 }
 

@@ -60,8 +60,8 @@ impl Clock {
         (self.now)()
     }
 
-    /// Adopts the median of the voters' clocks, given how far the others are ahead, so that one wrong clock is
-    /// outvoted.
+    /// Corrects this clock to the median of the voting nodes' clocks, so that one wrong clock has no effect. `ahead_ms`
+    /// says how far each of the other voters' clocks is ahead of this one.
     ///
     /// In a tie the earlier time wins, because it cannot make data expire too soon.
     pub(crate) fn follow_majority(&self, mut ahead_ms: Vec<i64>) {

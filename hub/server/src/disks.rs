@@ -1,8 +1,9 @@
 //! Measures how long this node's disks take to write, so that one that hangs is noticed.
 //!
-//! A disk that hangs returns no error, and whoever touches it hangs too. Each file system in the data directory
-//! therefore gets a thread of its own, which writes and syncs one block per second and does nothing else. Everyone else
-//! only reads from memory how long that *probe* has been waiting. The log's own writes are timed in the same way.
+//! A disk that hangs returns no error, and any thread that touches it hangs too. Each file system in the data directory
+//! therefore gets a thread of its own, which writes and syncs one block per second and does nothing else. Other code
+//! only reads from memory how long that test write, the *probe*, has been waiting. The log's own writes are timed in
+//! the same way.
 //!
 //! [`cluster`](crate::cluster) decides what to do about a disk that hangs.
 
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A disk hangs, as opposed to being slow, if a write takes this long.
 pub const HANG_TIME: Duration = Duration::from_secs(8);
-/// Time from the start of one probe to the start of the next.
+/// Time from the start of one test write to a disk to the start of the next.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A directory that may be on a disk of its own.
@@ -55,7 +56,8 @@ impl DiskLatency {
     }
 }
 
-/// The timers of a node's disks. No method waits for a disk, except [`Disks::start_probes`].
+/// Measures how long writes to each of a node's disks are taking. No method waits for a disk, except
+/// [`Disks::start_probes`].
 #[derive(Debug, Default)]
 pub struct Disks {
     probes: [DiskTimer; Directory::ALL.len()],
@@ -67,15 +69,15 @@ impl Disks {
         Disks { probes: Default::default(), log_writes }
     }
 
-    /// Returns the timer of a directory's probe.
+    /// Returns the timer that measures the periodic test writes to a directory.
     pub fn probe(&self, directory: Directory) -> &DiskTimer {
         &self.probes[directory as usize]
     }
 
     /// Returns the latency of the slowest disk.
     ///
-    /// A slow probe counts until a faster one has finished. Otherwise a disk that needs 10 s for every write would seem
-    /// to recover after each of them.
+    /// The duration of a slow test write counts until a faster one has finished. Otherwise a disk that needs 10 s for
+    /// every write would seem to recover after each of them.
     pub fn slowest(&self) -> DiskLatency {
         let mut slowest = DiskLatency { directory: Directory::Log, time: self.log_writes.pending() };
         for directory in Directory::ALL {
@@ -88,8 +90,8 @@ impl Disks {
         slowest
     }
 
-    /// Probes the file systems of these directories until `stop` is cancelled. Each is named after the first directory
-    /// that is on it.
+    /// Starts one thread for each file system that these directories are on, which times a test write every second
+    /// until `stop` is cancelled. If directories share a file system, its latency is reported for the first of them.
     ///
     /// # Errors
     /// If a thread cannot be started.

@@ -1,4 +1,5 @@
-//! Acting on behalf of an authenticated client: under its key, within its share of the node, and until its deadline.
+//! Commits events and runs slow work for an authenticated client. The work uses the client's API key, its fair share of
+//! the node, and the request's deadline.
 
 use crate::budget::{Budget, Class, Lane, Meter, WorkError};
 use crate::handle::Hub;
@@ -30,7 +31,8 @@ impl Requester {
         time.min(self.deadline.saturating_duration_since(Instant::now()))
     }
 
-    /// Like [`Hub::barrier`], but bounded by the deadline.
+    /// Waits until this node has applied everything that the leader has committed, like [`Hub::barrier`], but gives up
+    /// at the request's deadline.
     ///
     /// # Errors
     /// 503 if no quorum responds in time.
@@ -47,7 +49,8 @@ impl Requester {
         Ok(self.hub.read(|world| world.tenants.earlier_commit(&origin, world.elapsed()))?)
     }
 
-    /// Commits an event with this origin. See [`Requester::command`].
+    /// Commits an event, and records with it the API key and the idempotency key in `origin`. See
+    /// [`Requester::command`].
     pub async fn commit_as(&self, origin: RequestOrigin, event: impl Into<Event>) -> Result<Committed, Problem> {
         self.command(Command::Fact(Fact { origin: Some(origin), event: event.into() })).await
     }
@@ -83,8 +86,8 @@ impl Requester {
         timeout_at(self.deadline, work).await.unwrap_or(Err(WorkError::TimedOut)).map_err(work_problem)
     }
 
-    /// Like [`Requester::run`], for work on a project's blobs. Those that it writes are stored only if they have a
-    /// `holder`.
+    /// Like [`Requester::run`], for work that reads or writes a project's blobs. Blobs that the work writes are stored
+    /// only if `holder` names a job, which then references them.
     pub async fn run_with_blobs<T: Send + 'static>(
         &self,
         project: ProjectId,

@@ -1,7 +1,7 @@
 //! On the leader, deletes the jobs and uploads whose retention period has passed, and all those of deleted projects.
 //!
-//! This is a task rather than a rule, because only the projection on disk knows when retired jobs ended. It merely
-//! proposes: the rules admit each deletion only if it is due.
+//! This is a background task rather than a rule of the state machine, because only the database on disk knows when old
+//! finished jobs ended. The task merely proposes deletions: the state machine accepts each one only if it is due.
 
 use crate::handle::Hub;
 use crate::records::Snapshot;
@@ -16,11 +16,12 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error};
 
-/// The shortest pause after a pass that deleted nothing.
+/// The shortest pause after a search for expired data that deleted nothing.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The pause after a pass that deleted nothing is at least this multiple of its search time, which bounds the load.
+/// After a search for expired data that deleted nothing, the pause is at least this many times as long as the search,
+/// which bounds the load.
 const PAUSE_FACTOR: u32 = 20;
-/// The pause after the projection could not be read.
+/// The pause before the next search for expired data, if the database of finished jobs could not be read.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum number of deletions that await their commit.
 const IN_FLIGHT_MAX: usize = 64;
@@ -83,7 +84,7 @@ async fn find_expired(hub: &Hub) -> Result<Vec<Event>, Problem> {
     Ok([expired, pinned_only].concat())
 }
 
-/// Proposes deletions, and returns how many were committed. The next pass retries the others.
+/// Proposes deletions, and returns how many were committed. The next search finds the others again.
 async fn commit(hub: &Hub, deletions: Vec<Event>) -> usize {
     let deletions = futures::stream::iter(deletions).map(|event| hub.command_as_leader(Command::Fact(event.into())));
     let outcomes: Vec<bool> = deletions.buffer_unordered(IN_FLIGHT_MAX).map(|outcome| outcome.is_ok()).collect().await;

@@ -20,7 +20,8 @@ pub struct ProviderCreated {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct EnrolmentCreated {
     pub provider: ProviderId,
-    /// Whether agents that enrol with the token become trust anchors.
+    /// Whether agents that enrol with the token become trust anchors, which the operator trusts to settle disputes
+    /// about results.
     pub anchor: bool,
     pub name: Option<String>,
     pub expires_at: Option<Timestamp>,
@@ -30,7 +31,7 @@ pub struct EnrolmentCreated {
 }
 
 impl EnrolmentCreated {
-    /// Describes an unnamed token for one agent.
+    /// Returns the event for an unnamed enrolment token that only one agent can use.
     pub fn single_use(provider: ProviderId, anchor: bool, expires_at: Timestamp, token_digest: Digest) -> Self {
         EnrolmentCreated { provider, anchor, name: None, expires_at: Some(expires_at), uses_max: Some(1), token_digest }
     }
@@ -54,7 +55,7 @@ pub struct EnrolmentForgotten {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentEnrolled {
     pub provider: ProviderId,
-    /// Whether the agent is a trust anchor.
+    /// Whether the agent is a trust anchor, which the operator trusts to settle disputes about results.
     pub anchor: bool,
     /// The Ed25519 key that verifies the agent's signatures.
     pub public_key: [u8; 32],
@@ -75,12 +76,13 @@ pub struct AgentKeyReplaced {
 
 /// The hardware and software that an agent offers.
 ///
-/// Agents send this type, so its encoding must stay as the agent transcript of each supported release has it.
+/// Agents send this type over the wire, so its encoding must stay compatible with the messages that are recorded for
+/// each supported release of the agent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Capabilities {
     /// The machine's host name, as the agent reports it. It is only displayed, and need not be unique.
     pub host: String,
-    /// `sse2`, `avx2`, `avx512` or `neon`.
+    /// The CPU's vector instruction set: `sse2`, `avx2`, `avx512` or `neon`.
     pub cpu_class: String,
     pub gpu: Option<String>,
     pub memory_bytes: u64,
@@ -99,36 +101,42 @@ pub struct Capabilities {
     pub is_ephemeral: bool,
     /// The release that the agent runs. It is only displayed.
     pub release: String,
-    /// What the agent's build can run. `None` matches every job, as for a machine that a pool has yet to start.
+    /// The job kinds, versions and options that the agent's build can run. `None` matches every job, and is used for a
+    /// machine that a pool has not started yet.
     pub features: Option<Features>,
 }
 
 /// Which projects may run their own programs on an agent, and on what terms, as set by its owner. By default, none may.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct CommandConsent {
-    /// Project IDs or names. An entry that has the form of an ID is never a name. There may also be an
-    /// [`owner_entry`](CommandConsent::owner_entry). Sorted and deduplicated.
+    /// The IDs or names of the projects that may run programs. An entry that has the form of an ID is never a name. The
+    /// list may also name the machine's owner, with an [`owner_entry`](CommandConsent::owner_entry). Sorted and
+    /// deduplicated.
     pub projects: Vec<String>,
     /// Whether a job that asks for the network may use it.
     pub network: bool,
-    /// Whether tasks run although the machine cannot confine them.
+    /// Whether tasks may run even if the machine cannot isolate them in a sandbox.
     pub unconfined: bool,
-    /// The secrets that the owner provides, each as an entry of `projects` and a name. Sorted and deduplicated.
+    /// The secrets that the owner provides, as pairs of an entry of `projects` and the secret's name. Sorted and
+    /// deduplicated.
     pub secrets: Vec<(String, String)>,
-    /// The volumes that the owner offers, each as an entry of `projects` and a name. A writable one is listed as
-    /// `NAME`, as `NAME:rw` and by its absolute path. Sorted and deduplicated.
+    /// The volumes (folders on the machine) that the owner offers, as pairs of an entry of `projects` and the volume's
+    /// name. A writable volume is listed three times: as `NAME`, as `NAME:rw` and by its absolute path. Sorted and
+    /// deduplicated.
     pub volumes: Vec<(String, String)>,
 }
 
 impl CommandConsent {
     const OWNER_PREFIX: &str = "user:";
 
-    /// Returns the entry of `projects` that opens the whole machine to the jobs that one user runs in place.
+    /// Returns the entry of `projects` that names `user` as the machine's owner. That user may run jobs *in place*:
+    /// without a sandbox, in their own folder, and with access to the whole machine.
     pub fn owner_entry(user: UserId) -> String {
         alloc::format!("{}{user}", CommandConsent::OWNER_PREFIX)
     }
 
-    /// Returns the user of an [`owner_entry`](CommandConsent::owner_entry), or `None` for a project's entry.
+    /// Returns the user that an entry of `projects` names if it is an [`owner_entry`](CommandConsent::owner_entry), or
+    /// `None` if the entry names a project.
     pub fn owner_in(entry: &str) -> Option<UserId> {
         entry.strip_prefix(CommandConsent::OWNER_PREFIX)?.parse().ok()
     }
@@ -143,7 +151,8 @@ impl CommandConsent {
         self.projects.iter().any(|entry| CommandConsent::is_entry_for(entry, project, name))
     }
 
-    /// Returns the part of the consent that concerns the project with this ID and name.
+    /// Returns a copy of these settings with only the entries, secrets and volumes for the project with this ID and
+    /// name.
     pub fn for_project(&self, project: ProjectId, name: &str) -> CommandConsent {
         let mut own = self.clone();
         own.projects.retain(|entry| CommandConsent::is_entry_for(entry, project, name));
@@ -182,7 +191,8 @@ impl Capabilities {
     }
 }
 
-/// A random number that an agent draws when it starts, which tells that process from the agent's others.
+/// A random number that an agent process picks when it starts. It distinguishes that process from earlier and later
+/// processes of the same agent.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProcessId(pub u64);
 
@@ -197,21 +207,23 @@ pub struct AgentJoined {
     pub capabilities: Capabilities,
     /// The shards that were running when the agent's previous process crashed, in ascending order.
     pub crashed: Vec<LeaseId>,
-    /// The tasks that the agent kept running while disconnected. It regains lost leases, unless another agent has the
-    /// task.
+    /// The leases of the tasks that the agent kept running while it was disconnected. If it has lost such a lease in
+    /// the meantime, it gets the lease back, unless another agent has the task.
     pub held: Vec<LeaseId>,
     /// The process that has connected. `None` means that the agent cannot tell, so it may have restarted.
     pub process: Option<ProcessId>,
 }
 
-/// The user whom an agent names as its owner has confirmed that, so it may get their environment.
+/// The user whom an agent names as its owner has confirmed that the agent is theirs. The agent may therefore receive
+/// that user's environment variables, to run jobs in the user's own folder.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentClaimed {
     pub agent: AgentId,
     pub user: UserId,
 }
 
-/// A node refused an agent's session, because their releases are incompatible. Repeated attempts are recorded once.
+/// A node refused an agent's session, because the agent's release is incompatible with the node's. Repeated attempts
+/// are recorded once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentRejected {
     pub agent: AgentId,
@@ -241,8 +253,8 @@ pub struct AgentUndrained {
     pub agent: AgentId,
 }
 
-/// The agent is disconnected, and its key no longer works. Its trust level, its results and its earnings are not
-/// affected, so a verdict can still follow.
+/// The agent was taken out of service for good: it is disconnected, and its key no longer works. Its trust level, its
+/// results and its earnings are not affected, so a spot check can still prove one of its results wrong.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentRetired {
     pub agent: AgentId,
@@ -313,7 +325,7 @@ impl AgentLink {
     }
 }
 
-/// The link and the quantised load of one agent.
+/// One agent's network connection and its CPU load, as its node has observed them.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Observation {
     pub agent: AgentId,

@@ -1,4 +1,4 @@
-//! The archive file format of exports.
+//! The format of archive files, in which batches of the log are exported.
 //!
 //! ```text
 //! header    frame, version HEADER_VERSION: [`Header`]
@@ -31,7 +31,7 @@ pub struct Header {
     pub magic: [u8; 8],
     /// The cluster ID: BLAKE3 of the log's first frame, or all zeros if the log is empty.
     pub cluster: crate::digest::Digest,
-    /// The chain head before the file's first batch.
+    /// The head of the log's hash chain before the file's first batch.
     pub before: Head,
 }
 
@@ -41,7 +41,7 @@ pub struct Trailer {
     /// Number of batches in this file.
     pub batches: u64,
     pub events: u64,
-    /// The chain head after the file's last batch.
+    /// The head of the log's hash chain after the file's last batch.
     pub head: Head,
 }
 
@@ -72,9 +72,9 @@ pub enum ArchiveError {
     #[error("not a Forge log archive")]
     Header,
     /// A batch does not extend its predecessor, or the trailer does not match the batches.
-    #[error("hash chain mismatch")]
+    #[error("hash chain mismatch: the archive's batches are missing, reordered or altered")]
     Chain,
-    #[error("unexpected data after the trailer")]
+    #[error("unexpected data after the trailer that ends the archive")]
     TrailingBytes,
 }
 
@@ -91,7 +91,8 @@ pub struct ArchivedBatch<'a> {
     pub offset: usize,
 }
 
-/// A batch of any cluster format in an archive file, whose events have not been decoded.
+/// A batch in an archive file whose events have not been decoded. It can therefore be read whichever version of the
+/// event encoding (cluster format) it uses.
 #[derive(Debug)]
 pub struct OpaqueBatch<'a> {
     pub header: BatchHeader,

@@ -43,13 +43,14 @@ impl<E: Into<Event>> From<E> for Fact {
 pub struct EventBatch {
     /// The build of the leader that wrote the batch.
     pub version: Version,
-    /// The chain head that this batch extends. If the log's head differs, every node ignores the batch.
+    /// The head of the log's hash chain that this batch extends. If the log has a different head when the batch is
+    /// applied, every node ignores the batch.
     pub expected: Head,
-    /// The date, which follows the wall clock.
+    /// The date and time of the batch. It follows the wall clock, and so can jump.
     pub at: Timestamp,
     /// The monotonic clock, which never decreases.
     pub elapsed: Elapsed,
-    /// Randomness from the leader, used to draw spot checks.
+    /// Random bytes from the leader, used to choose the results that are spot-checked.
     pub salt: [u8; 32],
     pub rules_version: RulesVersion,
     pub facts: Vec<Fact>,
@@ -57,7 +58,7 @@ pub struct EventBatch {
 }
 
 impl EventBatch {
-    /// Returns the part of the batch that every build can read.
+    /// Returns the batch's header, whose encoding never changes, so that every release can read it.
     pub fn header(&self) -> BatchHeader {
         let EventBatch { version, expected, at, rules_version, .. } = *self;
         BatchHeader { version, expected, at, rules_version, len: self.len() }
@@ -68,7 +69,8 @@ impl EventBatch {
         Clocks { at: self.at, elapsed: self.elapsed }
     }
 
-    /// Number of indices that the batch occupies: one per event, plus those that a recovery skips.
+    /// Returns the number of event indices that the batch occupies. That is one per event, except in the batch of a
+    /// cluster recovery, which also skips indices so that the IDs of lost events are never reused.
     pub fn len(&self) -> u64 {
         match self.facts.first().map(|fact| &fact.event) {
             Some(Event::ClusterRecovered(e)) => e.incarnation.0.saturating_sub(self.first().0).max(self.event_count()),
@@ -90,7 +92,8 @@ impl EventBatch {
         EventIndex(self.expected.events.saturating_add(1))
     }
 
-    /// The index of the last event. It differs from [`EventBatch::last`] only in the batch of a recovery.
+    /// Returns the index of the last event. It differs from [`EventBatch::last`] only in the batch of a cluster
+    /// recovery, which also occupies the indices that the recovery skips.
     pub fn last_event(&self) -> EventIndex {
         EventIndex(self.expected.events.saturating_add(self.event_count()))
     }

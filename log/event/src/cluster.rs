@@ -26,19 +26,20 @@ pub struct LeaderStarted {
     pub release: String,
 }
 
-/// The cluster is switching to the next format. The batch with this event is the *barrier*: the last batch of the
-/// current format, unless a recovery follows it.
+/// The cluster is switching to the next cluster format, which is the version of the events and the state that all nodes
+/// must share. The batch with this event is the *barrier*: the last batch of the current format, unless a recovery
+/// follows it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct UpgradeStarted {
-    /// The next format, and the release that was installed for it.
+    /// The next cluster format. `release` is the release that was installed for it.
     pub format: u8,
     pub release: String,
-    /// The kinds whose current adapter that release lacks. No job of these kinds may be unfinished.
+    /// The job kinds whose current version the new release cannot run. No job of these kinds may be unfinished.
     pub incompatible_kinds: Vec<String>,
 }
 
-/// The state has been imported from the previous format. The first batch of a format has this event, followed by the
-/// state's digests.
+/// The cluster has finished an upgrade, and its state has been converted from the previous cluster format. This event
+/// is in the first batch of the new format, and is followed by the state's digests.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClusterUpgraded {
     pub previous_format: u8,
@@ -59,13 +60,14 @@ pub struct NodeInviteRevoked {
     pub invite: EventIndex,
 }
 
-/// The cluster was founded for this many nodes, and accepts no work until that many vote.
+/// The cluster was founded with a declared number of nodes. It accepts no work until that many nodes have joined as
+/// voters.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClusterDeclared {
     pub node_count: u32,
 }
 
-/// As many nodes vote as the cluster was founded for, so it accepts work from now on.
+/// The cluster has reached the number of voters that was declared when it was founded, so it accepts work from now on.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClusterFormed {
     pub voters: Vec<NodeId>,
@@ -75,7 +77,8 @@ pub struct ClusterFormed {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct NodeAdmitted {
     pub node: NodeId,
-    /// The `node.invited` event of its token. `None` for the first node, and for one that has the cluster's secret.
+    /// The `node.invited` event of the node's join token. `None` for the first node, and for a node that joined with
+    /// the cluster's shared secret instead of a token.
     pub invite: Option<EventIndex>,
     pub addresses: Addresses,
     /// The Ed25519 key that authenticates the node on every connection.
@@ -102,15 +105,15 @@ pub struct NodeLost {
     pub term: Term,
 }
 
-/// The cluster starts a new incarnation from one node's log, whose later events may have been lost. All other nodes are
-/// removed, and all agent sessions end.
+/// The cluster was recovered or restored from one node's log, which may lack the latest events. All other nodes are
+/// removed, and all agent sessions end. This starts a new *incarnation* of the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClusterRecovered {
     pub node: NodeId,
     /// The node's wall-clock time.
     pub wall: Timestamp,
-    /// The index at which the next batch starts. It identifies the incarnation. The indices in between are skipped, so
-    /// that the IDs of lost events are never reused.
+    /// The event index at which the next batch starts. It also identifies this incarnation, the cluster's life since
+    /// this recovery. The indices in between are skipped, so that the IDs of lost events are never reused.
     pub incarnation: EventIndex,
 }
 
@@ -124,13 +127,13 @@ pub struct SegmentArchived {
     pub digest: Digest,
 }
 
-/// Every node deletes its archive up to `last`, which is the end of a segment.
+/// Every node deletes the archived events up to `last`, which is the last event of an archive segment.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LogPruned {
-    /// The events that the operator has exported, starting with the first one that was not pruned before.
+    /// The first event that has not been pruned before. The operator has exported the events from here to `last`.
     pub first: EventIndex,
     pub last: EventIndex,
-    /// The log time of event `last`.
+    /// The timestamp of event `last`.
     pub at: Timestamp,
     /// The digest of the chain head after event `last`.
     pub head: Digest,

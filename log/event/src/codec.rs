@@ -46,7 +46,7 @@ pub enum DecodeError {
     #[error("batch lists a decision as a fact, or a fact as a decision")]
     WrongList,
     /// Every value has exactly one valid encoding.
-    #[error("encoding is not canonical")]
+    #[error("encoding is not canonical: encoding the decoded batch again gives different bytes")]
     NotCanonical,
 }
 
@@ -179,7 +179,8 @@ pub fn decode_as(format: u8, bytes: &[u8]) -> Result<(EventBatch, EventSpans, us
     Ok((batch, spans, bytes.len() - rest.len()))
 }
 
-/// The start of a batch. Its encoding is frozen, so any build can follow the hash chain through any cluster format.
+/// The fields at the start of an encoded batch. Their encoding never changes, so any release can verify the hash chain,
+/// even across batches whose events it cannot decode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
     /// The build that wrote the batch.
@@ -219,8 +220,8 @@ fn decode_payload(format: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans)
     if !lists_are_separate(&batch) {
         return Err(DecodeError::WrongList);
     }
-    // postcard accepts overlong integers, so only encoding the batch again shows that these bytes are its one encoding.
-    // This also checks the number of events in the header.
+    // postcard accepts overlong integers, so the only way to check that these bytes are the canonical encoding is to
+    // encode the batch again. This also checks the number of events in the header.
     let mut spans = Vec::with_capacity(batch.facts.len() + batch.decisions.len());
     let mut is_canonical = true;
     let encoded = write_payload(&batch, Vec::with_capacity(payload.len()), |event, bytes| {

@@ -35,7 +35,7 @@ endings! {
     //                                         Blame    Limit        Payer     Next attempt
     /// The program failed or timed out.
     TaskFailed = "task_failed":                Program, Retries,     Client,   Elsewhere;
-    /// The program ran out of memory, and gets twice as much.
+    /// The program ran out of memory, and its next attempt gets twice as much.
     OutOfMemory = "out_of_memory":             Program, Memory,      Client,   AtOnce;
 
     /// The agent could not start the program or compute the shard.
@@ -44,20 +44,20 @@ endings! {
     Rejected = "rejected":                     Agent,   Attempts,    Provider, Elsewhere;
     /// The agent stopped reporting on the attempt, or exceeded its timeout.
     Expired = "expired":                       Agent,   Attempts,    Provider, Elsewhere;
-    /// The agent reported a preemption after the task had reached their limit.
+    /// The agent stopped the task early, but the task had already reached its limit on such preemptions.
     PreemptedTooOften = "preempted_too_often": Agent,   Attempts,    Provider, Elsewhere;
     /// The agent's disk was full.
     DiskFull = "disk_full":                    Agent,   Shortages,   Provider, Elsewhere;
     /// The agent did not sign a shard's result in time.
     Voided = "voided":                         Agent,   Unlimited,   Provider, AtOnceElsewhere;
-    /// The result came from an agent that was outvoted or proven wrong, or was aggregated with that agent's results.
+    /// The result was discarded, because it came from a discredited agent or was merged with such an agent's results.
     Recalled = "recalled":                     Agent,   Unlimited,   Provider, AtOnce;
 
     /// A shard of a built-in kind exceeded its estimated memory or disk space, and gets twice as much.
     Underestimated = "underestimated":         Hub,     Unlimited,   Provider, AtOnce;
-    /// A batch of calls failed as a whole, so each call runs alone.
+    /// A batch of Python calls failed as a whole, so each call is retried separately.
     Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
-    /// Another attempt finished first, or was still running when this one was preempted.
+    /// Another attempt at the same shard finished first, or was still running when this attempt was preempted.
     Raced = "raced":                           Hub,     Unlimited,   Client,   Never;
     /// The agent was too busy to start the task, had to build its software first, or was leaving.
     HandedBack = "handed_back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
@@ -72,30 +72,31 @@ endings! {
     Preempted = "preempted":                   Nobody,  Preemptions, Client,   AtOnce;
     /// The program saved its state, from which the next attempt resumes.
     Checkpointed = "checkpointed":             Nobody,  TimeLimit,   Client,   AtOnce;
-    /// The project or the agent's owner withdrew their consent.
+    /// The project or the agent's owner no longer allows the task to run on this agent.
     Disallowed = "disallowed":                 Nobody,  Unlimited,   Client,   AtOnce;
     /// The job ran out of credits.
     Unfunded = "unfunded":                     Nobody,  Unlimited,   Client,   AtOnce;
     /// The task was cancelled, or its job ended.
     Cancelled = "cancelled":                   Nobody,  Unlimited,   Client,   Never;
 
-    /// The program failed with no retry left, and runs on another agent to test this one.
+    /// The program failed with no retry left, and runs again on another agent to test whether this agent is at fault.
     Probed = "probed":                         Program, Unlimited,   Client,   AtOnceElsewhere;
-    /// The program succeeded in a verified job, and its result is kept for comparison.
+    /// The program succeeded in a verified job, and its result is kept for comparison with another agent's result.
     Compared = "compared":                     Nobody,  Unlimited,   Client,   AtOnceElsewhere;
     /// The attempt's files were refused while the project's blob quota was used up. The job waits for room.
     OverQuota = "over_quota":                  Nobody,  Unlimited,   Client,   AtOnce;
 
     /// The agent ran out of memory, processes or file descriptors.
     Shortage = "shortage":                     Agent,   Shortages,   Provider, Elsewhere;
-    /// The agent lacked something that its other shards were using, and gets fewer for a while.
+    /// The agent ran short of a resource that its other shards were using, so it gets fewer shards for a while.
     HeldBack = "held_back":                    Hub,     Unlimited,   Nobody,   AtOnce;
 
-    /// The hub stopped the task, so that someone else could have their fair share.
+    /// The hub stopped the task, so that another user or project could have their fair share of the cluster.
     PreemptedForShare = "preempted_for_share": Nobody,  Unlimited,   Client,   AtOnce;
 }
 
-/// The consequences of one way in which an attempt can end.
+/// The consequences of one way in which an attempt can end: who is blamed, which limit it counts against, who pays, and
+/// when the shard runs again.
 ///
 /// # Examples
 /// ```
@@ -107,7 +108,7 @@ endings! {
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ending {
-    /// One sentence for the manual.
+    /// One sentence that describes this ending to users, in the manual and in messages.
     pub meaning: &'static str,
     pub blame: Blame,
     pub limit: AttemptLimit,
@@ -119,9 +120,10 @@ named! {
     /// Who is held responsible for the end of an attempt.
     pub enum Blame {
         Program = "program",
-        /// Repeated blame excludes the agent from a job with tasks, or lowers its trust level.
+        /// The agent is at fault. If that happens repeatedly, it is excluded from the job (if the job has tasks), or
+        /// its trust level is lowered.
         Agent = "agent",
-        /// The hub's estimate or placement did not work out.
+        /// The hub is at fault: its estimate of the shard's needs, or its choice of agent, did not work out.
         Hub = "hub",
         Nobody = "nobody",
     }
@@ -147,15 +149,16 @@ named! {
 }
 
 impl AttemptLimit {
-    /// Returns the count that the limit allows, or `None` if that is not the same for all jobs.
+    /// Returns how many ended attempts this limit allows. `None` if the number depends on the job's settings, or there
+    /// is no limit.
     pub const fn fixed_count(self) -> Option<u16> {
         match self {
             // With their backoff, this many attempts take about five minutes, in which the machine may recover.
             AttemptLimit::Shortages => Some(16),
             AttemptLimit::Preemptions => Some(20),
             AttemptLimit::HandBacks => Some(32),
-            // Few moves are allowed, because download estimates can be wrong, as when the hub's own link is the
-            // bottleneck.
+            // A task may be moved to another agent only a few times, because download estimates can be wrong, as when
+            // the hub's own link is the bottleneck.
             AttemptLimit::Moves => Some(2),
             _ => None,
         }
@@ -167,9 +170,9 @@ named! {
     pub enum Payer {
         /// The job is charged for that time, if its shards are tasks.
         Client = "client",
-        /// The agent has worked without pay.
+        /// The provider bears the cost: its agent has worked without pay.
         Provider = "provider",
-        /// Nothing has run.
+        /// Nobody pays, because the attempt has not run.
         Nobody = "nobody",
     }
 }
@@ -226,7 +229,8 @@ impl RequeueReason {
         )
     }
 
-    /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.
+    /// Returns whether the attempt's checkpoints (its saved partial results) remain valid, because it was interrupted
+    /// rather than wrong.
     pub fn leaves_checkpoints(self) -> bool {
         matches!(self, RequeueReason::Expired | RequeueReason::Revoked | RequeueReason::Crashed)
     }

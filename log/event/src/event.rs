@@ -15,7 +15,8 @@ pub enum Category {
     Decision,
 }
 
-/// How an event names its project. The state resolves the indirect forms.
+/// How an event identifies its project: directly, or through an API key or a user, whose project has to be looked up in
+/// the state.
 #[derive(Clone, Copy, Debug)]
 pub enum ProjectRef {
     Id(ProjectId),
@@ -23,7 +24,8 @@ pub enum ProjectRef {
     OfUser(UserId),
 }
 
-/// How an event names its provider. The state resolves the indirect forms.
+/// How an event identifies its provider: directly, or through a key, an agent, an enrolment token or a pool, whose
+/// provider has to be looked up in the state.
 #[derive(Clone, Copy, Debug)]
 pub enum ProviderRef {
     Id(ProviderId),
@@ -43,6 +45,8 @@ macro_rules! stored {
     ($variant:ident boxed) => { Box<crate::$variant> };
 }
 
+/// Defines the `Event` enum and its methods from a table with one row for each event type.
+///
 /// Each row is `Type Category(Permission) "name" boxed { properties }`. The permission is what a request needs to cause
 /// the event, and is omitted if no request can.
 ///
@@ -107,7 +111,8 @@ macro_rules! events {
                 }
             }
 
-            /// The event's `job` field, if it has one. Effect events carry their job in the `EffectId` instead.
+            /// Returns the event's `job` field, if it has one. The `effect.*` events carry their job in their
+            /// `EffectId` instead.
             pub fn job(&self) -> Option<JobId> {
                 match self {
                     $($(Event::$variant($e) => Some($job),)?)*
@@ -115,7 +120,8 @@ macro_rules! events {
                 }
             }
 
-            /// Returns whether the event is hidden from its job's owner while the job can have spot checks.
+            /// Returns whether the event is hidden from its job's owner for as long as the job can have spot checks.
+            /// Such an event could reveal which results are being checked.
             pub fn is_hidden(&self) -> bool {
                 match self {
                     $($(Event::$variant($e) => $hidden,)?)*
@@ -131,7 +137,8 @@ macro_rules! events {
                 }
             }
 
-            /// Returns the project of the event at `index`, or `None` if at most its job leads to one.
+            /// Returns the project that the event at `index` names. `None` if it names none, although it may still
+            /// belong to a project through its job.
             pub fn project(&self, $index: EventIndex) -> Option<ProjectRef> {
                 use ProjectRef::*;
                 match self {
@@ -157,7 +164,8 @@ macro_rules! events {
                 }
             }
 
-            /// Serializes the event's fields. Returns `None` if that fails, or if its type does not publish them all.
+            /// Serializes the event's fields. Returns `None` if that fails, or if this type of event is not marked
+            /// `json(fields)`, which means that its public form differs from its stored fields.
             pub fn serialize_fields<S: Serializer>(&self, serializer: S) -> Option<S::Ok> {
                 match self {
                     $($(Event::$variant($fields) => $fields.serialize(serializer).ok(),)?)*
@@ -194,7 +202,7 @@ events! { |e, index|
     NodeAdmitted Fact "node.admitted" boxed {}
     /// A node starts with other addresses than before.
     NodeMoved Fact "node.moved" { json(fields) }
-    /// An operator removes a node, or a node that has lost its disk replaces its former self.
+    /// An operator removes a node, or a node that has lost its disk rejoins and replaces its old membership.
     NodeRemoved Fact(OperateCluster) "node.removed" { json(fields) }
     /// The leader has not heard from a node for some seconds.
     NodeLost Fact "node.lost" { json(fields) }
@@ -204,7 +212,7 @@ events! { |e, index|
     SegmentArchived Fact "segment.archived" { json(fields) }
     /// An operator runs `forge audit prune`.
     LogPruned Fact(OperateCluster) "log.pruned" {}
-    /// Enough events have passed since the last digests, or the cluster has been upgraded.
+    /// Enough events have passed since the state's digests were last recorded, or the cluster has been upgraded.
     StateRooted Decision "state.rooted" {}
 
     /// An operator creates a project, or the cluster is founded.
@@ -217,7 +225,7 @@ events! { |e, index|
     QuotaSet Fact(OperateCluster) "quota.set" boxed { subject(e.project) project(Id(e.project)) }
     /// A project's administrator sets its retention period.
     ProjectRetentionSet Fact(SetPolicy) "project.retention_set" { subject(e.project) project(Id(e.project)) }
-    /// A project's administrator allows or disallows a provider.
+    /// A project's administrator allows or forbids a provider's agents to run the project's own programs.
     ProjectConsentSet Fact(SetPolicy) "project.consent_set" { subject(e.project) project(Id(e.project)) json(fields) }
     /// An operator deletes a project.
     ProjectDeleted Fact(OperateCluster) "project.deleted" { subject(e.project) project(Id(e.project)) }
@@ -242,7 +250,7 @@ events! { |e, index|
     EnrolmentCreated Fact(ManageAgents) "enrolment.created" { provider(Id(e.provider)) }
     /// An operator or a provider revokes a token for agents.
     EnrolmentRevoked Fact(ManageAgents) "enrolment.revoked" { provider(OfEnrolment(e.enrolment)) json(fields) }
-    /// A day has passed since a token was spent, expired or was revoked.
+    /// A day has passed since an enrolment token was used up, expired or was revoked.
     EnrolmentForgotten Decision "enrolment.forgotten" { json(fields) }
     /// An agent connects for the first time, with an enrolment token.
     AgentEnrolled Fact "agent.enrolled" { subject(AgentId::from_event(index)) provider(Id(e.provider)) }
@@ -254,7 +262,7 @@ events! { |e, index|
     AgentStopping Fact "agent.stopping" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     /// An operator or the agent's provider drains it.
     AgentDrained Fact(ManageAgents) "agent.drained" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
-    /// An operator or the agent's provider lifts its drain.
+    /// An operator or the agent's provider ends the agent's drain, so that it gets work again.
     AgentUndrained Fact(ManageAgents) "agent.undrained" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     /// An agent's connection ends.
     AgentLost Fact "agent.lost" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
@@ -265,7 +273,7 @@ events! { |e, index|
 
     /// A client submits or retries a job.
     JobSubmitted Fact(SubmitJobs) "job.submitted" boxed { subject(JobId::from_event(index)) project(Id(e.project)) }
-    /// The job's first `stage.planned`, once its project has enough credits.
+    /// The job's first stage has been planned (`stage.planned`), and its project has enough credits.
     JobAdmitted Decision "job.admitted" { job(e.job) hidden(false) }
     /// A client changes, pauses, resumes or closes a job, or the hub closes an idle open job.
     JobChanged Fact(ChangeJobs) "job.changed" { job(e.job) hidden(false) project(Id(e.project)) }
@@ -275,19 +283,19 @@ events! { |e, index|
     JobDeleted Fact(ChangeJobs) "job.deleted" { job(e.job) hidden(false) project(Id(e.project)) }
     /// A job needs a plan or a result document, and the leader starts to compute it.
     EffectStarted Fact "effect.started" {}
-    /// The work of an `effect.started` fails, or checking one of the job's results keeps crashing a node.
+    /// The work that an `effect.started` began fails, or checking one of the job's results keeps crashing a node.
     EffectFailed Fact "effect.failed" {}
-    /// The leader reads a job's manifest, or the outputs of its dependencies.
+    /// The leader reads a job's manifest of input files, or the outputs of the jobs that it depends on.
     JobInputsListed Fact "job.inputs_listed" { job(e.job) hidden(false) json(fields) }
     /// The leader has split a new job, or its next stage, into shards.
     StagePlanned Fact "stage.planned" { job(e.job) hidden(false) }
     /// The leader has combined the results of all shards.
     JobReduced Fact "job.reduced" { job(e.job) hidden(false) }
-    /// A `job.reduced`, or the end of a job's last task, once no check is outstanding.
+    /// The job's result has been built (`job.reduced`) or its last task has ended, and no spot check is pending.
     JobSucceeded Decision "job.succeeded" { job(e.job) hidden(false) }
-    /// A shard, a task or an effect fails for good, a dependency fails, or the job reaches one of its limits.
+    /// A shard, a task or the hub's work on the job fails for good, a dependency fails, or the job reaches a limit.
     JobFailed Decision "job.failed" { job(e.job) hidden(false) }
-    /// A `job.cancel_requested`, the removal of the job's owner, or the cancellation of a dependency or of some tasks.
+    /// A client asks for it (`job.cancel_requested`), the owner is removed, or a dependency or tasks are cancelled.
     JobCancelled Decision "job.cancelled" { job(e.job) hidden(false) }
     // This event has no `job`, because retiring a job changes nothing that its owner can see.
     /// A finished job has stayed in memory for as long as the cluster's settings allow.
@@ -297,63 +305,63 @@ events! { |e, index|
 
     /// A shard is waiting and a suitable agent has room for it. `forge explain` says why that agent was chosen.
     ShardAssigned Decision "shard.assigned" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
-    /// An agent reports that it is still working on leases that are past half of their term.
+    /// An agent reports that it is still working on leases that are more than halfway to their deadline.
     LeasesRenewed Fact "leases.renewed" { subject(e.agent) json(fields) }
     /// The deadline of a `shard.assigned` passes without a result or a renewal.
     LeaseExpired Decision "lease.expired" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
-    /// The agent is lost, another attempt finishes first, the job ends, or consent or credits run out.
+    /// The agent is lost, another attempt finishes first, the job ends or runs out of credits, or consent is withdrawn.
     LeaseRevoked Decision "lease.revoked" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
-    /// An agent reports a failure with some text.
+    /// An agent reports a failed attempt, and includes diagnostic output.
     AttemptLogged Fact "attempt.logged" { job(e.job) hidden(e.attempt > 1) }
     /// An agent cannot compute a shard, or hands it back unstarted.
     ShardReportedFailed Fact "shard.reported_failed" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
-    /// An attempt ends without a result that stands, or its result is voided or recalled.
+    /// An attempt ends without a final result, or its result is discarded because it is unsigned or distrusted.
     ShardRequeued Decision "shard.requeued" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
-    /// A `shard.requeued` of a task that has used up its attempts, or that must not run twice.
+    /// A task is requeued (`shard.requeued`), but has used up its attempts or must not run twice.
     ShardAbandoned Decision "shard.abandoned" { job(e.job) hidden(false) runs([&e.shards]) }
     /// An agent has failed many more of a job's tasks than other agents.
     AgentExcluded Decision "job.agent_excluded" { job(e.job) hidden(false) }
-    /// An exclusion ends, or all other agents fail too.
+    /// The time for which an agent was excluded from a job is up, or the job's tasks fail on all other agents too.
     AgentReadmitted Decision "job.agent_readmitted" { job(e.job) hidden(false) json(fields) }
     /// An agent saves the partial result of a long shard.
     CheckpointReceived Fact "checkpoint.received" boxed { job(e.job) hidden(false) }
-    /// An attempt is lost after a `checkpoint.received` that the hub can trust.
+    /// An attempt is lost after it has saved a partial result (`checkpoint.received`) that the hub can trust.
     ShardResumed Decision "shard.resumed" { job(e.job) hidden(false) }
 
     /// An agent delivers results. The `shard.assigned` with the same job, shard and attempt had asked for them.
     ResultReceived Fact "result.received" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) }
-    /// A `result.received` under a live lease that has passed the structural checks.
+    /// A result arrives (`result.received`) while its lease is still valid, and passes the checks of its form.
     ResultAccepted Decision "result.accepted" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
-    /// A `result.received` that fails the structural checks, is a duplicate, or comes too late.
+    /// A result arrives (`result.received`), but fails the checks of its form, is a duplicate, or comes too late.
     ResultRejected Decision "result.rejected" { job(e.job) hidden(e.attempt > 1) runs([&e.shards]) json(fields) }
     /// An agent signs the results that it has delivered since its last signature.
     ResultsSigned Fact "results.signed" { subject(e.agent) }
 
     /// An operator changes the settings for spot checks.
     VerificationChanged Fact(OperateCluster) "verification.changed" {}
-    /// A `results.signed`, after which the hub draws the results to check.
+    /// An agent has signed its results (`results.signed`), and the hub randomly picks some of them to check.
     SpotCheckChosen Decision "spot_check.chosen" { job(e.job) hidden(true) runs([&e.shards]) json(fields) }
-    /// No independent agent can run a chosen spot check, or none answers.
+    /// No independent agent can run a chosen spot check, or none of the agents that get it returns a result.
     SpotCheckAbandoned Decision "spot_check.abandoned" { job(e.job) hidden(true) runs([&e.shards]) json(fields) }
     /// The `result.received` of a spot check equals the original result.
     ShardVerified Decision "shard.verified" { job(e.job) hidden(true) runs([&e.shards]) }
-    /// An anchor and another agent, or three providers, agree on another result than the agent's.
+    /// A trust anchor and one more agent, or three providers, agree on a result that differs from this agent's.
     AgentProvenWrong Decision "agent.proven_wrong" { job(e.job) hidden(true) subject(e.agent) json(fields) }
     /// An operator quarantines, releases or removes an agent.
     TrustLevelRequested Fact(ControlTrust) "agent.trust_level_requested" {
         subject(e.agent) provider(OfAgent(e.agent)) json(fields)
     }
-    /// An agent is outvoted or keeps failing, its provider is under suspicion, or an operator asks for it.
+    /// An agent loses a dispute about a result or keeps failing, its provider is suspect, or an operator asks for it.
     AgentQuarantined Decision "agent.quarantined" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     /// Enough of an agent's results have been confirmed, or an operator asks for it.
     AgentReleased Decision "agent.released" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
-    /// An `agent.proven_wrong`, or an operator asks for it.
+    /// The agent has been proven wrong (`agent.proven_wrong`), or an operator asks for its removal.
     AgentRemoved Decision "agent.removed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
-    /// An `agent.proven_wrong` that is one too many for its provider.
+    /// An agent is proven wrong (`agent.proven_wrong`), and its provider has now had too many such agents.
     ProviderSuspended Decision "provider.suspended" { subject(e.provider) provider(Id(e.provider)) json(fields) }
-    /// The last recalled result of an earlier stage has been computed again.
+    /// An earlier stage had results from an agent that was found wrong, and the last of them has been computed again.
     StagesCompared Decision "stages.compared" { job(e.job) hidden(false) json(fields) }
-    /// A shard keeps failing, and was planned from results that have been recalled.
+    /// A shard keeps failing, and was planned from results that were taken back because their agent was found wrong.
     ShardSkipped Decision "shard.skipped" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
 
     /// An operator sets prices, or the cluster is founded.
@@ -362,9 +370,9 @@ events! { |e, index|
     CreditIssued Fact(OperateCluster) "credit.issued" { subject(e.project) project(Id(e.project)) }
     /// An operator takes credits back from a project.
     CreditRevoked Fact(OperateCluster) "credit.revoked" { subject(e.project) project(Id(e.project)) }
-    /// A `stage.planned`, or tasks that are about to start or to run for longer.
+    /// A stage has been planned (`stage.planned`), or tasks are about to start or to run for longer.
     CreditReserved Decision "credit.reserved" { job(e.job) hidden(false) project(Id(e.project)) }
-    /// A `result.accepted`, or the end of an attempt whose time is paid without a result.
+    /// A result is accepted (`result.accepted`), or an attempt ends without a result but is paid for its time.
     CreditAccrued Decision "credit.accrued" {
         job(e.job) hidden(e.purpose == Purpose::SpotCheck || e.results.iter().any(|paid| paid.attempt > 1))
         runs(e.results.iter().map(|paid| &paid.shards))
@@ -376,11 +384,11 @@ events! { |e, index|
     }
     /// A job ends, or has reserved more than it can still use.
     CreditReleased Decision "credit.released" { job(e.job) hidden(false) project(Id(e.project)) }
-    /// A `stages.compared` that discards stages for which the job had paid.
+    /// Recomputed results differ (`stages.compared`), so later stages for which the job had paid are discarded.
     CreditRefunded Decision "credit.refunded" { job(e.job) hidden(false) project(Id(e.project)) }
     /// An agent's earnings have been held for long enough, or its later results have been confirmed.
     CreditPosted Decision "credit.posted" { subject(e.agent) provider(Id(e.provider)) }
-    /// An agent is proven wrong, is outvoted by an anchor, or is removed as dishonest.
+    /// An agent is proven wrong, is contradicted by a trust anchor, or is removed as dishonest.
     CreditForfeited Decision "credit.forfeited" { subject(e.agent) }
     /// A spot check has to be paid, and the project's verification budget is too small.
     CreditShared Decision "credit.shared" { job(e.job) hidden(true) }
@@ -397,11 +405,11 @@ events! { |e, index|
     TasksCancelRequested Fact(ChangeJobs) "tasks.cancel_requested" {
         job(e.job) hidden(false) runs([&e.tasks]) json(fields)
     }
-    /// A `tasks.cancel_requested`.
+    /// A client has asked to cancel these tasks (`tasks.cancel_requested`).
     TasksCancelled Decision "tasks.cancelled" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
     /// An agent reports the phases of its running tasks.
     AttemptsObserved Fact "attempts.observed" { subject(e.agent) }
-    /// An agent uploads what a stopped task has left.
+    /// An agent uploads the logs, and any checkpoint, of a task that was stopped.
     AttemptSalvaged Fact "attempt.salvaged" { job(e.job) hidden(false) }
     /// A job is about to fail, and some of the results that it builds on are unconfirmed.
     ResultsDoubted Decision "results.doubted" { job(e.job) hidden(false) runs([&e.shards]) json(fields) }
@@ -409,17 +417,17 @@ events! { |e, index|
     TasksReused Fact "tasks.reused" boxed {
         job(e.job) hidden(false) runs(e.changes.iter().map(|changed| &changed.tasks))
     }
-    /// A simulation. A real hub never records it.
+    /// A simulation limits the scheduler's searches, in order to test it. A real hub never records this event.
     SearchesLimited Fact(OperateCluster) "searches.limited" { json(fields) }
-    /// A bug in the hub.
+    /// The leader hits a bug in the hub while it derives the decisions of a batch.
     RulesFaulted Fact "rules.faulted" boxed {}
     /// The leader's process or machine was stalled, and runs again.
     LeaderResumed Fact "leader.resumed" { json(fields) }
-    /// The leader's date jumps, or time passes in an idle cluster that has timers running.
+    /// The leader's wall clock jumps, or time passes in an idle cluster that has timers running.
     ClockRead Fact "clock.read" { json(fields) }
     /// The hub loses all of its agents within a short time.
     LeasesPaused Decision "leases.paused" { json(fields) }
-    /// The agents that were lost together have returned, or have had their time to return.
+    /// The agents that were all lost at once have reconnected, or the time allowed for that has passed.
     LeasesResumed Decision "leases.resumed" { json(fields) }
     /// A disk fills up or fails, the object store becomes unavailable, or either recovers.
     StorageChanged Fact "storage.changed" {}
@@ -433,15 +441,15 @@ events! { |e, index|
     InvitationAccepted Fact(AcceptInvitation) "invitation.accepted" { subject(e.key) project(OfKey(e.key)) }
     /// The process of `forge pool run` reports a change.
     PoolPolled Fact(ManageAgents) "pool.polled" boxed { provider(Id(e.provider)) json(fields) }
-    /// Other pools begin, or cease, to have enough machines pending for the waiting work.
+    /// Other machine pools now have enough machines starting for the waiting work, or no longer have enough.
     PoolDeferred Decision "pool.deferred" { json(fields) }
-    /// A pool has not polled for five minutes.
+    /// The process that runs a machine pool has not polled the hub for five minutes.
     PoolLost Decision "pool.lost" { provider(OfPool(e.pool)) json(fields) }
-    /// A pool has not polled for a day.
+    /// The process that runs a machine pool has not polled the hub for a day.
     PoolForgotten Decision "pool.forgotten" { json(fields) }
-    /// A `pool.polled` while work is waiting that the pool's machines could run.
+    /// A machine pool polls the hub (`pool.polled`) while work is waiting that the pool's machines could run.
     MachineRequested Decision "machine.requested" { provider(OfPool(e.pool)) json(fields) }
-    /// A `pool.polled` that no longer lists a machine, or a pending machine is no longer needed.
+    /// A pool's report (`pool.polled`) no longer lists the machine, or a pending machine is no longer needed.
     MachineEnded Decision "machine.ended" { provider(OfPool(e.pool)) json(fields) }
     /// An agent is told to stop a task that has checkpoints.
     AttemptSaving Fact "attempt.saving" { job(e.job) hidden(false) json(fields) }
@@ -455,29 +463,29 @@ events! { |e, index|
     AgentRejected Fact "agent.rejected" boxed { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     /// A task is waiting on one agent while another is idle.
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
-    /// Enough agents have run a verified or failed task, or no other agent can.
+    /// Enough agents have run a task that is being verified or has failed, or no other agent can run it.
     TaskSettled Decision "task.settled" { job(e.job) hidden(false) json(fields) }
     /// A project's administrator runs `forge agent clear`.
     AgentCleared Fact(SetPolicy) "agent.cleared" { subject(e.agent) project(Id(e.project)) json(fields) }
-    /// An operator settles the review of an agent's earnings.
+    /// An operator decides on an agent's earnings, which were held for review because it may have overcharged.
     ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
-    /// A `review.settled` with a refund, or the removal of a dishonest agent with one.
+    /// An operator orders a refund when settling a review (`review.settled`) or removing a dishonest agent.
     CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
     /// The leader plans a job, or added tasks, that use the results of earlier jobs.
     LineageRecorded Fact "lineage.recorded" boxed { job(e.job) hidden(false) json(fields) }
     /// A user runs `forge agent run --in-place`.
     AgentClaimed Fact(SubmitJobs) "agent.claimed" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
-    /// A user allows or disallows a provider for the jobs that they run in place.
+    /// A user allows or forbids a provider's agents to run their jobs in place, that is, in the user's own folder.
     UserConsentSet Fact(SubmitJobs) "user.consent_set" { subject(e.user) project(OfUser(e.user)) json(fields) }
     /// An operator revokes a join token.
     NodeInviteRevoked Fact(OperateCluster) "node.invite_revoked" { json(fields) }
-    /// The first node of a declared cluster founds it.
+    /// The first node founds a cluster whose number of nodes was declared in advance.
     ClusterDeclared Fact "cluster.declared" { json(fields) }
-    /// The last node that a declared cluster was waiting for becomes a voter.
+    /// The last of the nodes that were declared when the cluster was founded becomes a voter.
     ClusterFormed Fact "cluster.formed" { json(fields) }
     /// An operator turns preemption on or off.
     SchedulingChanged Fact(OperateCluster) "scheduling.changed" { json(fields) }
-    /// Someone has waited below their fair share for longer than the cluster's `preempt_after`.
+    /// A user or project has waited below its fair share for longer than the cluster's `preempt_after` setting.
     PreemptionOrdered Decision "preemption.ordered" { job(e.job) hidden(false) }
     /// The agent's provider, or an operator, runs `forge agent retire`.
     AgentRetired Fact(ManageAgents) "agent.retired" { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }

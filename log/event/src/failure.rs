@@ -1,11 +1,13 @@
-//! Why a job, an effect or a task failed. These are values: their messages and remedies are written when they are read.
+//! Why a job, a task, or the hub's own work on a job (an *effect*) failed. The log stores only these structured values.
+//! The messages and suggested fixes are generated from them when they are displayed.
 
 use crate::{AttemptNumber, Credits, DurationMs, EffectId, FailureCode, JobId, ProjectId, RequeueReason, ShardIndex};
 use alloc::string::String;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a program, a file reader or the operating system reported. The rules may copy `text`, but act only on `code`.
+/// What a program, a file reader or the operating system reported about a failure. The hub's decisions depend only on
+/// `code`; `text` is just passed on.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Diagnostic {
     pub code: FailureCode,
@@ -24,12 +26,12 @@ pub enum Failure {
     Dependency { job: JobId, was_cancelled: bool },
     /// The price table has no entry for this kind.
     NoPrice(String),
-    /// A limit does not allow reserving `cost`.
+    /// The job needs to reserve `cost` credits, but `limit` does not allow that.
     Credits { project: ProjectId, expense: Expense, cost: Credits, limit: CreditLimit },
-    /// The job's accumulators exceed the project's quota. If they exceed it only together with other jobs' accumulators
-    /// (`others`), the job waits instead of failing.
+    /// The job's accumulators (the running aggregates of its results) need more memory than the project's quota. If
+    /// they exceed the quota only together with other jobs' accumulators (`others`), the job waits instead of failing.
     AccumulatorQuota { project: ProjectId, bytes: u64, quota: u64, others: Option<u64> },
-    /// Work on the hub failed.
+    /// The hub's own work on the job, such as planning it or building its result, failed.
     Effect(EffectId, EffectFailure),
     /// A shard failed in a way that would recur on any agent.
     Permanent { shard: ShardIndex, attempts: u16, last: Diagnostic },
@@ -37,20 +39,23 @@ pub enum Failure {
     Attempts { shard: ShardIndex, attempts: u16, reason: RequeueReason, last: Option<Diagnostic> },
     /// This shard crashed an agent, and did so again when it ran alone.
     ShardCrashed(ShardIndex),
-    /// Results were recalled and recomputed so often that a shard has run out of attempt numbers.
+    /// Results were taken back from distrusted agents and recomputed so often that a shard has run out of attempt
+    /// numbers.
     TooManyRecalls,
 
     /// Some tasks failed. If any are `unfinished`, `max_failures` stopped the job.
     Tasks { failed: u64, unfinished: u64, total: u64 },
-    /// The first `tried` tasks were abandoned before any task had a result.
+    /// The hub gave up on the first `tried` tasks before any task had produced a result, and so stopped the job.
     TasksNotStarted { tried: u32, unfinished: u64, last: Abandonment },
     /// No known agent has the resources that this task's row of parameters requests.
     TaskTooLarge(ShardIndex, crate::Resources),
     /// A result had to be confirmed, but other agents could not reproduce it, and nothing settled who is right.
     Unconfirmed,
-    /// The job triggered a bug in the rules, which this `rules.faulted` event records.
+    /// The job triggered a bug in the hub's decision logic. The value is the index of the `rules.faulted` event that
+    /// records the bug.
     Internal(crate::EventIndex),
-    /// The first tasks to be checked, of which this is the last, all had copies that disagree.
+    /// The job's program does not give reproducible results: the first tasks to be verified all had different results
+    /// on different agents. The value is the last of those tasks.
     NotReproducible(ShardIndex),
 }
 
@@ -72,7 +77,7 @@ pub enum CreditLimit {
     Job { max: Credits, spent: Credits },
     /// The project's balance.
     Balance { available: Credits, reserved: Credits },
-    /// The project's limit for a whole day.
+    /// The project's daily limit, which the cost exceeds even if nothing else has been reserved that day.
     Daily(Credits),
     /// The credits that remain of the project's daily limit.
     Today(Credits),
@@ -80,7 +85,7 @@ pub enum CreditLimit {
     Quota { max: Credits, reserved: Credits },
 }
 
-/// Why the hub could not plan a job, reduce it, list its inputs or check one of its results.
+/// Why the hub could not plan a job, build its result, list its inputs or check one of its results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum EffectFailure {
     /// The job's files could not be read, used or written.
@@ -93,15 +98,15 @@ pub enum EffectFailure {
     Panicked,
     /// A node crashed repeatedly while it was running the work.
     Crashed,
-    /// Too much of the project's work was waiting.
+    /// Too much of the project's work, such as planning, was already queued on the node.
     Overloaded,
-    /// The node lacks the job or its adapter, or cannot decode its accumulators.
+    /// The node does not have the job or the code for its kind, or cannot decode the job's aggregated results.
     JobUnreadable,
     /// This dependency was deleted as the job was submitted.
     DependencyDeleted(JobId),
     /// With the outputs of `dependency`, the job has too many input files.
     TooManyInputs { dependency: JobId, limit: u64 },
-    /// The plan has no shards, or brings the job to this many, which exceeds the limit.
+    /// The plan has no shards, or brings the job's total number of shards to this value, which exceeds the limit.
     ShardCount(u64),
     /// The plan has this many bytes, which do not fit into an event.
     PlanBytes(u64),
@@ -109,7 +114,7 @@ pub enum EffectFailure {
     WrongOutput(crate::Runs),
 }
 
-/// Why a task gets no further attempt, although it has no result that counts.
+/// Why the hub gives up on a task that has no valid result, and does not attempt it again.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum Abandonment {
     /// The task's last agent reported that it could not run it.
@@ -118,11 +123,12 @@ pub enum Abandonment {
     Lost { attempt: AttemptNumber, reason: RequeueReason },
     /// The task crashed an agent, and did so again when it ran alone.
     Crashed,
-    /// The task's copies disagree, and too few agree on any result.
+    /// The task gave different results on different agents, and too few of them agree on any one result.
     Disputed,
     /// The task's result had to be confirmed, but no other agent could run it.
     Unconfirmed,
-    /// The task runs in place, and an attempt whose program may have started has ended without a result.
+    /// The task runs in place (in the user's own folder), so it must not run twice, and an attempt whose program may
+    /// have started has ended without a result.
     InPlace(RequeueReason, Option<Diagnostic>),
 }
 

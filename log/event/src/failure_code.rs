@@ -47,7 +47,8 @@ macro_rules! failure_codes {
 }
 
 impl FailureCode {
-    /// Returns what an agent has run out of, if this code reports a shortage of something that its shards share.
+    /// If this code means that the agent has run out of a resource that all its shards share, returns the name of that
+    /// resource.
     pub fn shortage(self) -> Option<&'static str> {
         match self {
             FailureCode::AgentDiskFull => Some("disk space"),
@@ -58,7 +59,7 @@ impl FailureCode {
         }
     }
 
-    /// Returns whether a blob could not be found, read or stored.
+    /// Returns whether this code means that a blob could not be found, read or stored.
     pub fn is_about_a_blob(self) -> bool {
         use FailureCode::*;
         matches!(
@@ -96,11 +97,12 @@ impl<'de> Deserialize<'de> for FailureCode {
 
 failure_codes! {
     "Jobs" {
-        AccumulatorBudgetExceeded = "accumulator_budget_exceeded": "The job's accumulators exceed the project's quota",
+        AccumulatorBudgetExceeded = "accumulator_budget_exceeded": "The job's running totals need more memory than the \
+            project's quota",
         AttemptsExhausted = "attempts_exhausted": "A shard has used up its attempts",
         Cancelled = "cancelled": "The job or the attempt was cancelled",
         DeadlineExceeded = "deadline_exceeded": "The job did not finish before its deadline",
-        DependencyDeleted = "dependency_deleted": "A dependency was deleted as the job was submitted",
+        DependencyDeleted = "dependency_deleted": "A job that this job depends on was deleted during the submission",
         DependencyFailed = "dependency_failed": "A dependency did not succeed",
         Internal = "internal": "The job triggered a bug in the hub's rules",
         Lost = "lost": "A task's agents crashed or disconnected",
@@ -115,20 +117,21 @@ failure_codes! {
     "Work on the hub" {
         BadInput = "bad_input": "The files of an earlier job cannot be used",
         DigestMismatch = "digest_mismatch": "A result does not match its digest",
-        QuestionMismatch = "question_mismatch": "A result answers other work than its agent was given",
-        EffectCrashed = "effect_crashed": "A node died repeatedly during the work",
-        EffectPanicked = "effect_panicked": "The work hit a bug in the hub",
-        EffectTimeout = "effect_timeout": "The work exceeded the hub's time limit",
-        HubMemoryExceeded = "hub_memory_exceeded": "The work exceeds a node's memory budget",
+        QuestionMismatch = "question_mismatch": "A result's assignment digest does not match the assignment that its \
+            agent was given",
+        EffectCrashed = "effect_crashed": "A node crashed repeatedly while it was working on the job",
+        EffectPanicked = "effect_panicked": "The hub's own work on the job, such as planning it, hit a bug",
+        EffectTimeout = "effect_timeout": "The hub's own work on the job, such as planning it, timed out",
+        HubMemoryExceeded = "hub_memory_exceeded": "The hub's own work on the job exceeds a node's memory budget",
         JobEnded = "job_ended": "The job ended while its result was being checked",
         JobUnreadable = "job_unreadable": "A node cannot read the job or its outputs",
         NoAnswer = "no_answer": "The agent closed the stream without sending a result",
         NoDocument = "no_document": "The job has no such result document",
         NoStage = "no_stage": "The job has no further stage to plan",
         NotDispatchable = "not_dispatchable": "The hub could not build the shard's assignment",
-        Overloaded = "overloaded": "Too much of the project's work was waiting",
+        Overloaded = "overloaded": "Too much of the project's work, such as planning, was queued on the hub",
         PlanTooLarge = "plan_too_large": "The plan has no shards, or too many",
-        Stopped = "stopped": "The hub stopped the work",
+        Stopped = "stopped": "The hub stopped its own work on the job before it had finished",
         StreamBroken = "stream_broken": "The agent reset the stream or exceeded its size limit",
         TooLargeInline = "too_large_inline": "A spec, plan or result exceeds the inline size limit",
         UnknownJob = "unknown_job": "The project has no such job",
@@ -158,7 +161,7 @@ failure_codes! {
         InputsTooLarge = "inputs_too_large": "The inputs do not fit into the disk space",
         Killed = "killed": "A process was terminated from outside",
         NoAttempt = "no_attempt": "The agent cannot run tasks",
-        NotATask = "not_a_task": "A shard that is not a task produced logs or files",
+        NotATask = "not_a_task": "A shard of a built-in kind produced logs or files, which only tasks may do",
         NotStartedInTime = "not_started_in_time": "The agent handed back a task that had not started",
         OutOfMemory = "out_of_memory": "A shard exceeded its memory reservation",
         Panicked = "panicked": "The shard hit a bug in the agent",
@@ -288,7 +291,7 @@ failure_codes! {
         MissingValue = "missing_value": "An exposure point has no position or value",
         MissingWind = "missing_wind": "A track point has no wind speed",
         MixedCurrencies = "mixed_currencies": "The locations use several currencies",
-        NoCover = "no_cover": "A location has a cover of 0",
+        NoCover = "no_cover": "A location has an insurance cover of 0",
         NoPoints = "no_points": "The exposure file has no data rows",
         NoTracks = "no_tracks": "The file contains no tracks",
         OtherPeril = "other_peril": "A location is not insured against wind",

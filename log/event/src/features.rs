@@ -5,7 +5,8 @@ use alloc::string::String;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A set of adapter versions, such as `command/9`, and task options, such as `command.network`.
+/// A set of capabilities that an agent's build has, or that a job needs. Each is a version of a job kind, such as
+/// `command/9`, or a task option, such as `command.network`.
 ///
 /// The names are kept in one string, separated by spaces, because the scheduler copies and compares whole sets often.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
@@ -15,14 +16,16 @@ pub struct Features(String);
 impl Features {
     /// Maximum size of the names that an agent advertises.
     pub const BYTES_MAX: usize = 4096;
-    /// The feature of a verified task, which an agent runs under the same conditions as all of its copies.
+    /// The feature that a verified task needs. Such a task runs on several agents, which all have to run it under the
+    /// same conditions so that their results can be compared.
     pub const VERIFY: &str = "verify";
-    /// What an agent advertises if it accepts no tasks but verified ones. No job needs it.
+    /// The feature that an agent advertises if it accepts only tasks that are verified by other agents. No job requires
+    /// it.
     pub const VERIFY_ONLY: &str = "verify-only";
-    /// What an agent advertises if it can stop a single task on the hub's order. No job needs it.
+    /// The feature that an agent advertises if it can stop a single task when the hub tells it to. No job requires it.
     pub const PREEMPT: &str = "preempt";
 
-    /// Returns the name of an adapter version.
+    /// Returns the feature name for a version of a job kind, such as `command/9`.
     pub fn adapter(kind: &str, version: u16) -> String {
         format!("{kind}/{version}")
     }

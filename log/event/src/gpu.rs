@@ -99,10 +99,11 @@ impl<'a> Gpus<'a> {
         required.names(self.model) && required.permille <= self.permille && required.memory_gib <= self.memory_gib
     }
 
-    /// Returns whether this requirement's model is a way to write `model`.
+    /// Returns whether the GPU model in this requirement matches `model`, the model that an agent reports.
     ///
-    /// Each of its words must be a whole word of `model` in any case, or several that are run together. So `A100` names
-    /// `a100-sxm4-80gb` and `rtx4090` names `geforce-rtx-4090`, but `a10` does not name `a100`.
+    /// Each word of the required model must equal a whole word of `model`, or several consecutive words run together,
+    /// ignoring case. So `A100` matches `a100-sxm4-80gb` and `rtx4090` matches `geforce-rtx-4090`, but `a10` does not
+    /// match `a100`.
     pub fn names(&self, model: &str) -> bool {
         let is_generic = |word: &str| [Gpus::ANY, "nvidia"].iter().any(|generic| word.eq_ignore_ascii_case(generic));
         let occurs = |word: &str| (0..words(model).count()).any(|first| spells(word, words(model).skip(first)));

@@ -154,7 +154,8 @@ impl FromStr for ShardId {
     }
 }
 
-/// Work that is too slow to run while applying events, written `j1842:plan:0`, `j1842:reduce` or `j1842:check`.
+/// Identifies an *effect*: work that the hub does for a job, but that is too slow to run while applying events. Written
+/// `j1842:plan:0`, `j1842:reduce` or `j1842:check`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 pub enum EffectId {
     /// Split a job's stage into shards.
@@ -163,7 +164,8 @@ pub enum EffectId {
     Reduce { job: JobId },
     /// Check the blobs of a job's results. Any node does this as results arrive, so only a failure is recorded.
     Check { job: JobId },
-    /// Read the manifest of a job that is waiting for its dependencies. Planning does that for any other job.
+    /// Read the manifest of input files of a job that is waiting for its dependencies. Any other job's manifest is read
+    /// when the job is planned.
     List { job: JobId },
 }
 

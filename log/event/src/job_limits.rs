@@ -1,7 +1,7 @@
 //! The limits that a client can put on a job.
 //!
-//! Admission, the export, the REST API, the CLI's flags and the dashboard all iterate over [`JobLimit::ALL`], so only
-//! this file and the rule that enforces a limit have to name that limit.
+//! The validation of submissions, the export, the REST API, the CLI's flags and the dashboard all iterate over
+//! [`JobLimit::ALL`]. A new limit therefore has to be named only in this file and in the rule that enforces it.
 
 use crate::{Credits, named};
 use alloc::vec::Vec;
@@ -41,7 +41,7 @@ impl JobLimit {
         }
     }
 
-    /// Returns the amounts that admission accepts.
+    /// Returns the range of amounts that a client may set for this limit.
     pub fn range(self) -> RangeInclusive<u128> {
         let (unit, _) = self.describe();
         match unit {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Requirements {
     pub cpu_class: Option<String>,
-    /// 0 means the default of one CPU.
+    /// The number of CPUs for each shard. 0 means the default of one CPU.
     pub cpus: u32,
     pub gpu: Option<String>,
     pub memory_bytes: u64,
@@ -54,11 +54,12 @@ pub enum Verify {
 }
 
 impl Verify {
-    /// What release 0.2 calls `high`.
+    /// The mode that release 0.2 calls `high`: 20% of the results are recomputed.
     pub const HIGH: Verify = Verify::Redundant { percent: 20 };
 }
 
-/// The variants of [`Verify`] in the same order, and one that only the jobs of release 0.2 have.
+/// The stored form of [`Verify`]. It has the same variants in the same order, followed by `High`, which only jobs from
+/// release 0.2 use.
 #[derive(Deserialize, JsonSchema)]
 enum StoredVerify {
     None,
@@ -88,26 +89,28 @@ pub struct Dependency {
     pub job: JobId,
     /// The folder in which the dependent job finds this dependency's output files, or `None` if it only waits.
     pub folder: Option<String>,
-    /// Whether the job may also fail or be cancelled. It then provides the files of the tasks that have succeeded.
+    /// Whether the dependency is also met if its job fails or is cancelled. That job then provides the files of the
+    /// tasks that have succeeded.
     pub accepts_failure: bool,
-    /// Whether the submitting node saw that the dependency belongs to the project and has ended as required. Admission
-    /// relies on this flag if the dependency has retired, and so is no longer in the state.
+    /// Whether the submitting node saw that the dependency belongs to the project and has ended as required. The leader
+    /// relies on this flag if the finished job has moved to disk, and so is no longer in the replicated state.
     pub is_met: bool,
-    /// Set if tasks take over this job's results instead of running.
+    /// Which of the dependency's task results the dependent job reuses instead of running those tasks, if any.
     pub reuse: Option<Reuse>,
-    /// Whether the tasks that did not succeed in this job start from their last checkpoints. Only a retry sets it.
+    /// Whether the tasks that did not succeed in the dependency start from their last checkpoints there. Only a retry
+    /// sets it.
     pub resumes: bool,
 }
 
 impl Dependency {
-    /// Returns whether the dependent job uses only this job's checkpoints, and neither its results nor its files.
+    /// Returns whether the dependent job uses only the dependency's checkpoints, and neither its results nor its files.
     pub fn is_only_resumed(&self) -> bool {
         self.resumes && self.reuse.is_none() && self.folder.is_none()
     }
 }
 
 named! {
-    /// Which results a job takes over from a dependency.
+    /// Which task results a job reuses from an earlier job, instead of running those tasks again.
     pub enum Reuse {
         /// The results of the commands that have not changed, whatever their task numbers.
         Unchanged = "unchanged",
@@ -133,14 +136,14 @@ pub struct JobSubmitted {
     pub project: ProjectId,
     /// The kind of job, such as `monte_carlo` or `command`.
     pub kind: String,
-    /// Version of the adapter that plans, checks and reduces the job.
+    /// The version of the code for the job's kind, which plans the job, checks its shards and builds its result.
     pub adapter_version: u16,
     /// The name that the client has given the job.
     pub name: Option<String>,
     pub group: Option<JobGroup>,
-    /// Sorted by key, with unique keys.
+    /// The job's labels, as pairs of a key and a value. Sorted by key, with unique keys.
     pub labels: Vec<(String, String)>,
-    /// Canonical JSON with all defaults filled in.
+    /// The job's spec, as canonical JSON with all defaults filled in.
     #[serde(serialize_with = "crate::byte_string::serialize")]
     pub spec: Vec<u8>,
     pub shard_cells: Option<u64>,
@@ -153,26 +156,29 @@ pub struct JobSubmitted {
     pub verify: Option<Verify>,
     /// The blobs that `spec` references.
     pub inputs: Vec<Digest>,
-    /// Paths from the manifest of a job with tasks, by which the job can be found. No rule depends on them.
+    /// Some paths of the input files of a job with tasks. They only serve to search for the job, and affect no
+    /// decision.
     pub input_paths: Vec<String>,
     /// The jobs whose output files are among `inputs`, because the spec named them as `JOB:PATH`.
     #[serde(default)]
     pub input_jobs: Vec<JobId>,
-    /// Whether this retry runs another user's program. It then gets neither the submitter's cache on agents, nor the
-    /// right to replace their files.
+    /// Whether this job is a retry that runs another user's program. Such a job may neither use the submitter's cache
+    /// on agents nor replace the submitter's files.
     #[serde(default)]
     pub is_borrowed: bool,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
-    /// Set only in imported jobs. A submission that has it is rejected.
+    /// Set only in jobs that were carried over from an earlier release, and that reran a sample of another job's tasks.
+    /// A new submission that has it is rejected.
     pub recheck: Option<Recheck>,
 }
 
-/// Marks an imported job that has the whole plan of another, but has run only a sample of its tasks.
+/// Marks a job from an earlier release that checked another job. It has that job's whole plan, but ran only a sample of
+/// the tasks.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Recheck {
     pub job: JobId,
-    /// The sample in ascending order, each task with the agent that ran it in the other job.
+    /// The sampled tasks in ascending order, each with the agent that ran it in the job that was checked.
     pub tasks: Vec<(ShardIndex, AgentId)>,
 }
 
@@ -182,7 +188,7 @@ impl JobSubmitted {
         self.verify.is_some_and(|verify| verify != Verify::None)
     }
 
-    /// Returns whether the job is a recheck whose sample does not include this task.
+    /// Returns whether the job reruns only a sample of another job's tasks, and `task` is not in that sample.
     pub fn skips(&self, task: ShardIndex) -> bool {
         self.recheck.as_ref().is_some_and(|recheck| recheck.tasks.iter().all(|(sampled, _)| *sampled != task))
     }
@@ -192,7 +198,7 @@ impl JobSubmitted {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobAdmitted {
     pub job: JobId,
-    /// The price of the first stage. Each later stage reserves its own.
+    /// The credits that are reserved for the first stage. Each later stage reserves its own price when it is planned.
     pub reserved: Credits,
 }
 
@@ -207,14 +213,15 @@ pub enum JobChange {
     Limit(JobLimit, Option<u128>),
     /// A paused job receives no new leases, except for spot checks.
     Paused(bool),
-    /// No more tasks can be added, so the job ends with its last one.
+    /// No more tasks can be added, so the job ends once its existing tasks have ended.
     Closed,
     /// Raises the time limit of all tasks, including those that are running.
     TimeLimit(crate::DurationMs),
 }
 
 impl JobChange {
-    /// Returns whether the change only describes the job. No rule depends on it, so it is allowed after the job's end.
+    /// Returns whether the change affects only the job's name or labels. No decision depends on those, so they may be
+    /// changed after the job has ended.
     pub fn is_descriptive(&self) -> bool {
         matches!(self, JobChange::Name(_) | JobChange::Label(..))
     }
@@ -233,7 +240,8 @@ impl JobChange {
     }
 }
 
-/// The client updated a job, which may have retired. Settings that are not listed keep their values.
+/// A client changed the settings of a job, which may be one that has long finished. Settings that are not listed keep
+/// their values.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobChanged {
     pub project: ProjectId,
@@ -254,7 +262,8 @@ pub struct JobCancelRequested {
 /// Deletes a finished job and releases its outputs. If no API key caused the event, the job's retention period has
 /// passed.
 ///
-/// The job may have retired, so the event carries what admission needs to know about it.
+/// The job may have moved from the replicated state to disk, so the event carries what the leader needs to validate the
+/// deletion.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobDeleted {
     pub project: ProjectId,
@@ -280,13 +289,14 @@ pub struct EffectFailed {
     pub failure: crate::EffectFailure,
 }
 
-/// Lists some of the files that a job's manifest names or its dependencies provide. The job keeps these blobs from
-/// being deleted, as it does the inputs in its spec.
+/// Lists some of the input files that a job's manifest names or its dependencies provide. The job keeps these blobs
+/// from being deleted, just like the input blobs in its spec.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct JobInputsListed {
     pub job: JobId,
     pub digests: Vec<Digest>,
-    /// Whether this is the outcome of [`EffectId::List`]: the job now holds all files in its manifest.
+    /// Whether this event completes the listing ([`EffectId::List`]), so that the job now keeps all the files in its
+    /// manifest.
     pub is_complete: bool,
 }
 
@@ -297,11 +307,11 @@ pub struct StagePlanned {
     pub stage: u16,
     /// The `try_number` of the `effect.started` that produced this plan.
     pub try_number: u8,
-    /// The stage's shards, numbered on from the previous stage.
+    /// The stage's shards. Their numbers continue from those of the previous stage.
     pub shards: crate::runs::Run,
     /// Whether this is the last stage.
     pub last: bool,
-    /// The plan, in an adapter-specific encoding.
+    /// The plan, in an encoding that depends on the job's kind.
     pub plan_body: Vec<u8>,
 }
 
@@ -327,9 +337,9 @@ pub struct JobSucceeded {
     pub digest: Digest,
     /// The size of the result document.
     pub bytes: u64,
-    /// Number of shards that passed only structural checks and were never recomputed.
+    /// The number of shards whose results were checked only for their form, and were never recomputed by another agent.
     pub structural: u64,
-    /// Running digest of every event that accepted or voided one of the job's results.
+    /// A running digest of all events that accepted one of the job's results, or discarded one as unsigned.
     pub evidence: Digest,
 }
 
@@ -354,10 +364,10 @@ pub struct JobRetired {
     pub job: JobId,
 }
 
-/// An operator changed the cluster's settings for finished jobs. Those that are `None` keep their values.
+/// An operator changed the cluster's settings for finished jobs. Settings that are `None` keep their values.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct RetentionChanged {
-    /// How long after its end a job retires.
+    /// How long a finished job stays in the replicated state, before it *retires* to each node's disk.
     pub retire_after: Option<DurationMs>,
     /// The longest retention period of any project, or `Some(None)` for no limit.
     pub period: Option<Option<DurationMs>>,

@@ -104,9 +104,9 @@ pub fn schema_of_names(names: &[&str]) -> Schema {
 
 /// Defines a fieldless enum with an `ALL` constant and a `name` method that returns each variant's wire name.
 ///
-/// An enum that ends with `..` is open: a later release may add values to it. It gets the variant `Unknown`, which is
-/// how a client reads such a value from JSON. `Unknown` is not in `ALL`, and no binary encoding decodes to it, so it
-/// cannot reach the log or the state.
+/// An enum that ends with `..` is extensible: a later release may add values to it. It gets the variant `Unknown`,
+/// which is how a client reads such a value from JSON. `Unknown` is not in `ALL`, and no binary encoding decodes to it,
+/// so it cannot reach the log or the state.
 #[macro_export]
 macro_rules! named {
     // `$name` is a `tt` because utoipa ignores a `rename` whose value was captured as a `literal`.

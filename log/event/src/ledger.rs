@@ -17,14 +17,14 @@ pub struct PricesChanged {
     pub version: u32,
     /// The price of each kind in micro-credits per CPU-second, sorted by kind.
     pub prices: Vec<(String, Rate)>,
-    /// The provider's share of a charge. The three shares sum to at most 1, and the remainder after rounding down
-    /// goes to `hub:rounding`.
+    /// The provider's share of a charge. `payout`, `fee` and `verification` sum to at most 1, and the remainder after
+    /// rounding down goes to the account `hub:rounding`.
     pub payout: Rate,
     /// The hub's share of a charge.
     pub fee: Rate,
-    /// The share of a charge that goes to the project's verification budget.
+    /// The share of a charge that goes to the project's verification budget, which pays for spot checks.
     pub verification: Rate,
-    /// The number of CPUs that a task pays for in return for one GPU.
+    /// The price of a GPU, as a number of CPUs: a task pays for this many CPUs for each GPU that it reserves.
     #[serde(default)]
     pub gpu_weight: u16,
 }
@@ -69,17 +69,18 @@ named! {
     pub enum Purpose {
         /// A result or a spot check that the job's price includes.
         Result = "result",
-        /// Any other spot check. The project's verification budget pays for it.
+        /// A spot check that the job's price does not include. The project's verification budget pays for it.
         SpotCheck = "spot_check",
         /// A result that replaces one for which the job has already paid. The verification budget pays for it.
         Rerun = "rerun",
-        /// The time of an attempt that has no result to sign: it was stopped, lost a race, or only built its software.
+        /// The running time of an attempt that produced no result: it was stopped, another attempt finished first, or
+        /// it only built its software.
         Stopped = "stopped",
     }
 }
 
 impl Purpose {
-    /// Whether the job pays, as opposed to the verification budget.
+    /// Returns whether the job pays for this work. Otherwise, the project's budget for verification pays.
     pub fn is_charged(self) -> bool {
         matches!(self, Purpose::Result | Purpose::Stopped)
     }
@@ -98,21 +99,21 @@ pub struct PaidResults {
 pub struct CreditAccrued {
     pub job: JobId,
     pub provider: ProviderId,
-    /// The job pays for a `result`, and for the time of an attempt that was `stopped`. The hub pays for a `spot_check`
-    /// or a `rerun`.
+    /// What the payment is for. The job pays for a `result`, and for the time of an attempt that was `stopped`. The
+    /// project's verification budget pays for a `spot_check` or a `rerun`.
     pub purpose: Purpose,
     /// The attempts that are paid for.
     pub results: Vec<PaidResults>,
     /// The number of results.
     pub count: u64,
     /// The charge per result in micro-credits, as a fraction. It is below the price if the verification budget cannot
-    /// afford more. Tasks differ in price, and share one event at their mean.
+    /// afford more. Tasks have different prices, so an event that covers several tasks has their mean price.
     pub rate: Rate,
     /// Version of the price table that applies.
     pub prices: u32,
 }
 
-/// Reverses the payment `of` for results that their agent did not sign in time.
+/// Reverses the payment for results that their agent did not sign in time.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CreditVoided {
     pub job: JobId,
@@ -133,7 +134,8 @@ pub struct CreditReleased {
     pub amount: Credits,
 }
 
-/// The project's verification budget refunds as much as it can of what a job paid for discarded stages.
+/// Stages that a job had paid for were discarded, because they were planned from wrong results. The project's
+/// verification budget refunds as much of that payment as it can.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CreditRefunded {
     pub job: JobId,
@@ -142,16 +144,16 @@ pub struct CreditRefunded {
 }
 
 named! {
-    /// Why earnings were released from holdback.
+    /// Why an agent's earnings were released from holdback, the period in which they can still be forfeited.
     pub enum PostReason {
         /// The holding period has ended.
         Expired = "expired",
-        /// The agent is being forgotten, so no verdict against it can follow.
+        /// The agent is being deleted after a long absence, so it can no longer be proven wrong.
         Forgotten = "forgotten",
     }
 }
 
-/// An agent's earnings leave holdback and can no longer be forfeited.
+/// An agent's earnings are no longer held back. They can be paid out, and can no longer be forfeited.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CreditPosted {
     pub agent: AgentId,
@@ -161,8 +163,8 @@ pub struct CreditPosted {
     pub reason: PostReason,
 }
 
-/// An agent that was proven wrong or refuted loses the earnings still in holdback. They go to the verification budget
-/// of the project that paid them, so there is one event per project.
+/// An agent that was proven wrong, or contradicted by a trust anchor, loses the earnings that are still held back. They
+/// go to the verification budget of the project that paid them, so there is one event per project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CreditForfeited {
     pub agent: AgentId,
@@ -171,7 +173,8 @@ pub struct CreditForfeited {
     pub amount: Credits,
 }
 
-/// An operator ends the review of what an agent has earned from a project.
+/// An operator decides on an agent's earnings from a project, which were held for review because the agent may have
+/// overcharged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ReviewSettled {
     pub agent: AgentId,
@@ -192,7 +195,8 @@ pub struct CreditReturned {
 }
 
 /// An agent shares its payment with the agent that recomputed its result, because the project's verification budget
-/// cannot pay in full. The amount moves from its holdback into that budget, which pays the accrual that follows.
+/// cannot pay for the spot check in full. The amount moves from the first agent's held earnings into that budget, which
+/// then pays the `credit.accrued` that follows.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct CreditShared {
     pub job: JobId,
@@ -201,7 +205,7 @@ pub struct CreditShared {
     pub amount: Credits,
 }
 
-/// A provider requests a payout from its posted earnings.
+/// A provider requests a payout from its earnings that are no longer held back.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PayoutRequested {
     pub provider: ProviderId,

@@ -12,13 +12,15 @@ pub const SEGMENT_EVENTS: u64 = 65_536;
 pub const ATTEMPT_LOG_BYTES_MAX: usize = 4096;
 /// Maximum number of shards in a job, across all stages.
 pub const JOB_SHARDS_MAX: u64 = u32::MAX as u64;
-/// Maximum number of tasks that an open job can reach through additions. Beyond it, their seeds would repeat.
+/// Maximum number of tasks that a job can reach when tasks are added to it after its submission. Beyond this number,
+/// the tasks' random seeds would repeat.
 pub const OPEN_JOB_TASKS_MAX: u64 = 1 << 31;
-/// Maximum number of checkpoints per attempt. Each must advance by at least 1/16 of the attempt's cells.
+/// Maximum number of checkpoints per attempt. Each checkpoint must cover at least another 1/16 of the attempt's work.
 pub const CHECKPOINT_STEPS_MAX: u64 = 16;
 /// Maximum number of CPUs that an agent may offer, or a shard may require.
 pub const CPUS_MAX: u32 = 4096;
-/// Maximum number of shards in a crash report. The decisions about all of them have to fit into one batch.
+/// Maximum number of shards that a reconnecting agent may report as having run when it crashed. The decisions about all
+/// of them have to fit into one batch.
 pub const CRASHED_SHARDS_MAX: usize = 256;
 /// The highest time limit of a task.
 pub const TIME_LIMIT_MS_MAX: u64 = 30 * 86_400_000;
@@ -32,7 +34,7 @@ pub const LISTED_INPUTS_MAX: usize = 1024;
 pub const DEPENDENCIES_MAX: usize = 1024;
 /// Maximum number of labels on a job.
 pub const LABELS_MAX: usize = 64;
-/// Maximum total length of the paths by which a job can be found.
+/// Maximum total length of the input paths that are recorded with a job, so that users can search for it by path.
 pub const INPUT_PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of entries in a list of regions or software.
 pub const WORDS_MAX: usize = 64;
@@ -41,7 +43,8 @@ pub const WORDS_MAX: usize = 64;
 pub const CANCELLED_TASKS_MAX: u64 = 4096;
 /// Maximum number of attempts that an agent lists in `agent.joined` or `attempts.observed`.
 pub const LISTED_ATTEMPTS_MAX: usize = 1024;
-/// Maximum size of the result in `attempt.salvaged`, which only says where the logs and any checkpoint are.
+/// Maximum size of the result that an agent delivers for a stopped task, in `attempt.salvaged`. That result only says
+/// where the logs and any checkpoint are.
 pub const SALVAGED_BYTES_MAX: usize = 512;
 
 /// Returns the maximum number of leases that an agent of this size may hold. An agent with high latency needs several

@@ -1,36 +1,42 @@
-//! What a job builds on, so that a recall of earlier results reaches it even after their jobs have been deleted.
+//! Records which agents computed the earlier results that a job builds on. If such an agent is later found wrong, the
+//! job can then be marked as affected, even after the earlier jobs have been deleted.
 
 use crate::{AgentId, EventIndex, JobId};
 use alloc::vec::Vec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A hash of a program. When a machine is outvoted, only its results of the same program are recalled.
+/// A hash that identifies a job's program. When other agents outvote an agent on a task's result, only that agent's
+/// results for the same program are taken back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ProgramId(pub u64);
 
-/// The results of one job that rest on one agent's word.
+/// Says that `agent` computed or confirmed some results of the job `source`, which are therefore in doubt if that agent
+/// is found wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Contribution {
     pub agent: AgentId,
     pub source: JobId,
     pub has_tasks: bool,
-    /// The program of those tasks, unless they were imported.
+    /// The program that the source job's tasks ran. `None` if the job has no tasks, or was carried over from an earlier
+    /// release.
     pub program: Option<ProgramId>,
-    /// A verdict against the agent recalls the results if it follows this event.
+    /// The results are taken back only if the agent is found wrong after this event.
     pub since: EventIndex,
 }
 
-/// Names the agents behind what a job takes from earlier jobs. It precedes the plan or the addition that takes it,
-/// and adds to what has been recorded.
+/// Records which agents computed the results that a job takes from earlier jobs, so that the job can be marked as
+/// affected if one of them is found wrong. The event precedes the plan, or the added tasks, that use those results. It
+/// adds to any earlier such events of the job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct LineageRecorded {
     pub job: JobId,
-    /// The contributions to the rows that the job reuses.
+    /// The agents, and their source jobs, behind the task results that the job reuses.
     pub reused: Vec<Contribution>,
-    /// The number of all its reused rows that are confirmed.
+    /// How many of all the task results that the job reuses were confirmed by another agent.
     pub confirmed_count: u64,
-    /// The contributions to the jobs whose files or values it reads, and to their inputs in turn.
+    /// The agents behind the results of the jobs whose files or values this job reads, and behind those jobs' own
+    /// inputs in turn.
     pub inputs: Vec<Contribution>,
 }
 

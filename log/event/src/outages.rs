@@ -4,21 +4,21 @@ use crate::{NodeId, named};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The leader is working again after a stall. As after an election, the time since the last batch counts against no
-/// lease.
+/// The leader is working again after a stall. As after an election, the time since the last batch does not count
+/// towards the deadline of any lease.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeaderResumed {
     pub node: NodeId,
 }
 
-/// Records the clocks in an otherwise idle log, because the date has jumped or timers are running.
+/// Records the current time in an otherwise idle log, because the wall clock has jumped or timers are running.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ClockRead {
     pub node: NodeId,
 }
 
-/// The hub has lost all of its agents at once, which is probably its own fault. No lease expires until
-/// `LeasesResumed`.
+/// The hub has lost contact with all of its agents at once, which is probably the hub's own fault. No lease expires
+/// until `LeasesResumed`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeasesPaused {
     /// The number of lost agents that have work.

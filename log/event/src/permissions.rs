@@ -5,18 +5,18 @@
 
 use crate::{Scope, UserRole};
 
-/// One way to have a permission.
+/// A class of API keys to which a permission is granted. A permission can have several grantees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Grantee {
     /// Any key that is not an invitation.
     AnyKey,
     /// A key with this scope.
     Key(Scope),
-    /// A key with this scope, for what belongs to its user.
+    /// A key with this scope, but only for the things that belong to the key's user.
     Owner(Scope),
     /// A key with this scope, if its user is an administrator or it also has `cluster:admin`.
     Admin(Scope),
-    /// A provider key, for what belongs to its provider.
+    /// A provider key, but only for the things that belong to its provider.
     Provider,
     /// An invitation that has not been accepted.
     Invitation,
@@ -32,7 +32,8 @@ macro_rules! permissions {
         }
 
         impl Permission {
-            /// Returns what the permission allows, in words that follow "may".
+            /// Returns what the permission allows, as a phrase that can follow "may" in a message, such as "submit a
+            /// job".
             pub fn action(self) -> &'static str {
                 match self {
                     $(Permission::$permission => $action,)*
@@ -87,8 +88,8 @@ impl Permission {
         Permission::ALL.into_iter().find(|permission| permission.name() == name)
     }
 
-    /// Returns whether a key with `audit:read` that has this permission has it in every project. These permissions
-    /// change nothing, and show no files, logs or variables.
+    /// Returns whether this permission extends to every project when an auditor's key (one with the scope `audit:read`)
+    /// has it. Such permissions change nothing, and show no files, logs or variables.
     pub fn is_for_auditors(self) -> bool {
         use Permission::*;
         matches!(
@@ -117,7 +118,7 @@ impl Permission {
     }
 }
 
-/// What a permission extends to, among the things that a key can see.
+/// Which of the things that a key can see it may use a permission on: none, only its own, or all.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Reach {
     Nothing,

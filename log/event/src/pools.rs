@@ -1,4 +1,4 @@
-//! Pool events: the machines that an engine, such as Slurm, starts when there is work.
+//! Pool events. A *pool* starts machines on demand when there is work, through an *engine* such as Slurm.
 //!
 //! A pool is identified by its first `pool.polled` event, and a machine by its `machine.requested` event.
 
@@ -8,7 +8,8 @@ use alloc::vec::Vec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A pool's settings. Properties of its machines that are not set here are learned from its agents.
+/// The settings of a pool, which starts machines on demand. Properties of its machines that are not set here are
+/// learned from its agents.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct PoolSpec {
     /// The user and host of the process that runs the pool.
@@ -31,7 +32,7 @@ pub struct PoolSpec {
     /// How long the pool's agents wait for work before they leave.
     #[serde(rename = "idle_timeout_ms")]
     pub idle_timeout: DurationMs,
-    /// The number of hosts that the pool lists, or 0 if its engine chooses them.
+    /// The number of hosts that the pool is configured to use, or 0 if its engine, such as Slurm, chooses the hosts.
     #[serde(default)]
     pub host_count: u32,
 }
@@ -42,7 +43,8 @@ pub struct PoolPolled {
     pub provider: ProviderId,
     pub name: String,
     pub spec: PoolSpec,
-    /// The machines that the engine has, in ascending order, or `None` if it could not list them.
+    /// The machines that the pool's engine (such as Slurm) has, in ascending order, or `None` if it could not list
+    /// them.
     pub listed: Option<Vec<EventIndex>>,
     /// The listed machines that have failed, in ascending order.
     pub failed: Vec<EventIndex>,
@@ -52,12 +54,12 @@ pub struct PoolPolled {
     pub note: Option<String>,
     /// An error of the engine that concerns no single machine.
     pub error: Option<String>,
-    /// The digests of new enrolment tokens, one for each machine that may be requested.
+    /// The digests of new enrolment tokens, one for each machine that the hub may ask the pool to start.
     pub token_digests: Vec<Digest>,
 }
 
 impl PoolPolled {
-    /// The highest limit on a pool's machines.
+    /// The highest value that a pool may set as its limit on machines.
     pub const MACHINES_MAX: u32 = 10_000;
     /// Maximum number of machines that one poll starts.
     pub const STARTS_MAX: u32 = 64;
@@ -65,7 +67,8 @@ impl PoolPolled {
     pub const TEXT_BYTES_MAX: usize = 1000;
 }
 
-/// A pool has started or stopped holding back its machines because other pools' pending machines will cover the work.
+/// A pool has started or stopped holding off on new machines. It holds off while the machines that other pools are
+/// starting will cover the waiting work.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PoolDeferred {
     pub pool: EventIndex,
@@ -78,13 +81,15 @@ pub struct PoolLost {
     pub pool: EventIndex,
 }
 
-/// A pool that has long been silent leaves the state, with the tokens of its machines.
+/// A pool that has not polled the hub for a long time is removed from the state, together with the enrolment tokens of
+/// its machines.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct PoolForgotten {
     pub pool: EventIndex,
 }
 
-/// A pool is to start a machine. The event also creates the single-use token of the machine's agent.
+/// The hub asks a pool to start a machine. The event also creates the single-use enrolment token for the machine's
+/// agent.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct MachineRequested {
     pub pool: EventIndex,
@@ -105,7 +110,7 @@ named! {
     }
 }
 
-/// A machine and its token leave the state.
+/// A pool's machine has gone or is no longer needed, so the machine and its enrolment token are removed from the state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct MachineEnded {
     pub pool: EventIndex,

@@ -60,7 +60,7 @@ impl Resources {
         self.combine(other, u64::min)
     }
 
-    /// Divides each resource into `count` equal parts, rounding down. Returns nothing if `count` is 0.
+    /// Divides each resource into `count` equal parts, rounding down. All amounts are zero if `count` is 0.
     pub fn divided_by(self, count: u64) -> Resources {
         self.combine(self, |amount, _| amount.checked_div(count).unwrap_or(0))
     }

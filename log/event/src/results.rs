@@ -8,21 +8,25 @@ use alloc::vec::Vec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// The outcome of the structural checks that a node runs on each incoming result.
+/// The outcome of the structural checks that a node runs on each incoming result. They test the result's form, but not
+/// whether it is right.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug, Default)]
 pub struct Checks {
     /// One bit for each failed check; 0 if all passed.
     pub bits: u32,
 }
 
-/// What has become of a result's *attachment*: the small logs, files and values that its agent has sent with it.
+/// Where the hub has stored a result's *attachment*: the small logs, files and values that the agent sent with the
+/// result.
 ///
-/// The agent signs a result that names the attachment as if it were a blob. The task's row names this place instead.
+/// The result that the agent signs refers to the attachment as if it were a blob of its own. The hub's record of the
+/// task refers to this location instead.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub enum Place {
-    /// It starts at this byte of a blob, which has been recorded as a [pack](crate::BlobRecorded::is_pack) of the job.
+    /// The attachment starts at byte `offset` of the blob `pack`. Such a [pack](crate::BlobRecorded::is_pack) holds the
+    /// attachments of many of the job's tasks.
     Packed { pack: Digest, offset: u64 },
-    /// The project's quota had no room for it.
+    /// The attachment was not stored, because the project's quota had no room for it.
     Refused,
 }
 
@@ -35,13 +39,16 @@ pub struct ResultRun {
     pub inline: Option<Vec<u8>>,
     /// Size of one result.
     pub bytes: u64,
-    /// Set if the result had an attachment, and has passed its checks.
+    /// Where the small logs and files that came with the result are stored. `None` if there were none, or if the result
+    /// failed its checks.
     pub place: Option<Place>,
-    /// The digest of the [question](crate::signing::Question) that the agent has answered, unless it has release 0.2.
+    /// The digest of the [assignment](crate::signing::Question) that the agent was given, which it signs together with
+    /// the result. `None` for agents of release 0.2.
     pub question: Option<Digest>,
 }
 
-/// An agent delivered results. They are for one job, and share an attempt number and the outcome of their checks.
+/// An agent delivered results. They all belong to one job, have the same attempt number, and had the same outcome in
+/// the checks of their form.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ResultReceived {
     pub job: JobId,
@@ -60,9 +67,9 @@ pub struct ResultReceived {
 named! {
     /// On what basis a result was accepted.
     pub enum Class {
-        /// It passed the structural checks and counts towards the job.
+        /// The result passed the checks of its form, and counts towards the job.
         Structural = "structural",
-        /// It recomputes another agent's result for a spot check and does not count towards the job.
+        /// The result recomputes another agent's result for a spot check, and does not count towards the job.
         Recomputed = "recomputed",
     }
 }

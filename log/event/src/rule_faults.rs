@@ -1,4 +1,4 @@
-//! The record of a bug in the rules, and of how the leader contained it.
+//! The record of a bug in the rules (the code that derives decisions from facts), and of how the leader contained it.
 
 use crate::{JobId, NodeId};
 use alloc::string::String;
@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 crate::named! {
-    /// A decision step that can wait, and can therefore be suspended while it has a bug.
+    /// One of the steps in which the leader derives decisions. These steps can be postponed safely, so the leader can
+    /// suspend a step that has a bug.
     pub enum Step {
         StateDigests = "state_digests",
         UserRemoval = "user_removal",
@@ -37,7 +38,7 @@ crate::named! {
     }
 }
 
-/// The rules panicked on the leader, which discarded the batch that it was deriving.
+/// The code that derives decisions from facts panicked on the leader, which discarded the batch that it was building.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct RulesFaulted {
     pub node: NodeId,
@@ -45,7 +46,7 @@ pub struct RulesFaulted {
     pub message: String,
     /// The unfinished jobs that trigger the bug. They fail in this batch.
     pub jobs: Vec<JobId>,
-    /// The steps that are skipped for a while, because failing jobs does not avoid the bug.
+    /// The steps of deriving decisions that are skipped for a while, because failing some jobs does not avoid the bug.
     pub steps: Vec<Step>,
 }
 

@@ -102,7 +102,7 @@ impl Runs {
         Runs(gaps)
     }
 
-    /// Appends a run.
+    /// Appends a range of shards.
     ///
     /// # Panics
     /// As for [`Runs::push`] with the run's first shard.

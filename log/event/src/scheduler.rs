@@ -39,25 +39,26 @@ pub struct ShardAssigned {
     pub epoch: Epoch,
     pub shards: Runs,
     pub attempt: AttemptNumber,
-    /// `work` for an ordinary attempt, and `speculative` for a second one that races a slow one. `spot_check` and `anchor`
-    /// compute another agent's result again.
+    /// The purpose of the attempt: `work` for an ordinary attempt, and `speculative` for a second attempt that races a
+    /// slow one. `spot_check` and `anchor` compute another agent's result again.
     pub role: Role,
     /// When the leases expire unless they are renewed.
     pub deadline: Timestamp,
-    /// Each lease is for this many consecutive shards, starting with the one that names it. Only tasks are batched.
+    /// How many consecutive shards each lease covers, starting with the shard in the lease's ID. It is more than 1 only
+    /// for tasks.
     pub batch_size: u32,
 }
 
-/// Every bounded search of the scheduler looks at no more than `limit` items from now on.
+/// From now on, each of the scheduler's bounded searches looks at no more than `limit` items.
 ///
-/// No limit may starve any work. Simulations record this event to establish that on a small cluster; the API has no
-/// route for it.
+/// Only simulations record this event; the API has no route for it. They use it to test, on a small cluster, that no
+/// work waits forever just because a search has reached its bound.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SearchesLimited {
     pub limit: u16,
 }
 
-/// An agent is still working on leases that are past half of their term, so they get a new term.
+/// An agent is still working on leases that are more than halfway to their deadline, so they get a new deadline.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct LeasesRenewed {
     pub agent: AgentId,
@@ -80,15 +81,16 @@ named! {
     pub enum RevokeReason {
         /// The agent disconnected or was removed.
         Lost = "lost",
-        /// Another attempt finished the shard first, or goes on while this one was preempted.
+        /// Another attempt finished the shard first, or is still running after this attempt was preempted.
         Raced = "raced",
         /// The job has ended, or the task is being cancelled.
         Cancelled = "cancelled",
-        /// The project or the agent's owner withdrew their consent to the task.
+        /// The project or the agent's owner no longer allows the task to run on this agent.
         Disallowed = "disallowed",
         /// The job has no credits left for the task.
         Unfunded = "unfunded",
-        /// The agent reported a preemption, but the task has had as many as it may.
+        /// The agent reported that it had stopped the task early, but the task has already reached its limit on such
+        /// preemptions.
         PreemptedTooOften = "preempted_too_often",
     }
 }
@@ -125,8 +127,8 @@ impl MoveRequested {
 /// An operator changed the scheduler's settings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct SchedulingChanged {
-    /// How long a task of someone below their fair share may wait before other tasks are stopped for it. `None` turns
-    /// preemption off.
+    /// How long a task may wait, while its user or project has less than a fair share of the cluster, before other
+    /// tasks are stopped to make room for it. `None` turns preemption off.
     pub preempt_after: Option<DurationMs>,
 }
 
@@ -144,7 +146,7 @@ pub struct PreemptionOrdered {
     pub attempt: AttemptNumber,
     /// The job that gets the task's resources.
     pub for_job: JobId,
-    /// The waiting shard of that job. Several tasks may be stopped for the same one.
+    /// The waiting shard of `for_job`. Several tasks may be stopped to make room for the same shard.
     pub for_shard: ShardIndex,
 }
 
@@ -184,8 +186,8 @@ pub struct ShardReportedFailed {
     pub shards: Runs,
     /// The failure code that the agent has reported.
     pub code: FailureCode,
-    /// The agent's promise that these tasks have not started, and never will under this lease. Only that lets a task
-    /// which runs in place be attempted again.
+    /// Whether the agent promises that these tasks have not started, and never will under this lease. A task that runs
+    /// in place, in the user's own folder, is attempted again only after this promise, because it must not run twice.
     pub never_started: bool,
 }
 
@@ -196,7 +198,8 @@ pub struct ShardRequeued {
     pub shards: Runs,
     /// How the last attempt ended.
     pub reason: RequeueReason,
-    /// The attempt that ended. For recalled shards, the job's highest attempt number so far.
+    /// The attempt that ended. If the shards' results were taken back from a distrusted agent, this is the job's
+    /// highest attempt number so far.
     pub attempt: AttemptNumber,
 }
 
@@ -210,7 +213,8 @@ pub struct ShardAbandoned {
     pub cause: crate::Abandonment,
 }
 
-/// A job has set an agent aside, because its tasks fail there while another agent can run them.
+/// An agent gets no more of a job's tasks for a while, because they fail on this agent while another agent can run
+/// them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentExcluded {
     pub job: JobId,
@@ -221,7 +225,7 @@ pub struct AgentExcluded {
     pub attempt: AttemptNumber,
 }
 
-/// An agent's exclusion from a job is over: its time is up, or the job cannot go on without it.
+/// An agent may run a job's tasks again: the period of its exclusion has ended, or the job cannot go on without it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentReadmitted {
     pub job: JobId,
@@ -236,12 +240,12 @@ pub struct CheckpointReceived {
     pub epoch: Epoch,
     pub attempt: AttemptNumber,
     pub shard: ShardIndex,
-    /// Cells completed since the attempt started.
+    /// The number of cells (the smallest units of a shard's work) that have been completed since the attempt started.
     pub cells: u64,
     pub digest: Digest,
     pub inline: Vec<u8>,
     pub checks: Checks,
-    /// See [`ResultRun::question`](crate::ResultRun::question).
+    /// The digest of the assignment that the agent was given; see [`ResultRun::question`](crate::ResultRun::question).
     pub question: Option<Digest>,
     /// Ed25519 signature of [`crate::signing::checkpoint_message`], in two halves.
     pub signature: [[u8; 32]; 2],
@@ -255,6 +259,6 @@ pub struct ShardResumed {
     /// The agent that produced the checkpoint.
     pub agent: AgentId,
     pub attempt: AttemptNumber,
-    /// Number of cells already completed.
+    /// The number of cells (the smallest units of a shard's work) that are already completed.
     pub from: u64,
 }

@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 /// The chain hash before the first result.
 pub const START: [u8; 32] = [0; 32];
 
-/// The work that an agent is given for one lease.
+/// The assignment that an agent is given for one lease. The agent signs its digest together with the result, so that an
+/// audit can detect a changed program or input.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
     pub cluster: Digest,
@@ -30,10 +31,11 @@ impl Question<'_> {
     }
 }
 
-/// Extends the chain by one result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x01 ‖ digest ‖ question).
+/// Extends an agent's hash chain by one result: BLAKE3(before ‖ `"j1842.17.2"` ‖ 0x01 ‖ digest ‖ question). `digest` is
+/// the result's digest, and `question` is the digest of the assignment.
 ///
-/// The agents of release 0.2 name no question. Their link ends with 0x00 ‖ digest ‖ BLAKE3(0x00 ‖ digest), so neither
-/// kind of link can pass for the other.
+/// Agents of release 0.2 send no digest of the assignment. For them, the hashed bytes end with 0x00 ‖ digest ‖
+/// BLAKE3(0x00 ‖ digest), so that one form cannot be mistaken for the other.
 pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest, question: Option<Digest>) -> [u8; 32] {
     let (domain, last) = match question {
         Some(question) => (1, question),
@@ -59,7 +61,8 @@ pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest, question: Opti
     Digest::of(&bytes[..length]).0
 }
 
-/// The message that signs the chain up to `upto`: `"forge seal v1\0"` ‖ `"a37"` ‖ 0x00 ‖ LE64(upto) ‖ head.
+/// Returns the message that an agent signs to vouch for its hash chain of results up to position `upto`:
+/// `"forge seal v1\0"` ‖ `"a37"` ‖ 0x00 ‖ LE64(upto) ‖ head.
 pub fn message(agent: AgentId, upto: u64, head: &[u8; 32]) -> Vec<u8> {
     [alloc::format!("forge seal v1\0{agent}\0").as_bytes(), &upto.to_le_bytes(), head].concat()
 }
@@ -72,7 +75,7 @@ pub fn key_message(agent: AgentId, new_key: &[u8; 32]) -> Vec<u8> {
 /// The message that an agent signs for a checkpoint:
 /// `"forge checkpoint v2\0"` ‖ `"a37"` ‖ 0x00 ‖ `"j1842.17.2"` ‖ 0x00 ‖ LE64(cells) ‖ digest ‖ question.
 ///
-/// The agents of release 0.2 sign `v1`, without a question.
+/// `question` is the digest of the assignment. Agents of release 0.2 sign `v1`, which leaves it out.
 pub fn checkpoint_message(
     agent: AgentId,
     lease: LeaseId,

@@ -1,4 +1,4 @@
-//! Events about tasks, which are the rows or calls of a client's own program.
+//! Events about tasks. A task is one run of a client's own program, or one call of a Python function.
 
 use crate::{
     AgentId, AttemptNumber, Digest, DurationMs, Epoch, JobId, LeaseId, Run, Runs, ShardIndex, Timestamp, named,
@@ -17,7 +17,7 @@ named! {
         Assigned = "assigned",
         /// Downloading its inputs.
         Fetching = "fetching",
-        /// Installing its job's software, or waiting for another task to do so. See [`is_set_aside_by_build`].
+        /// Installing its job's software, or waiting for another task to do so. See [`is_parked_by_build`].
         Building = "building",
         Running = "running",
         /// Its program has ended, and its outputs and its result are on their way.
@@ -26,18 +26,20 @@ named! {
     }
 }
 
-/// A task normally gives up its CPUs while an agent builds its software. Once it has been returned unstarted this many
-/// times, it keeps them. In a busy cluster it could otherwise build on one agent after another and never run.
-const SET_ASIDE_COUNT_MAX: AttemptNumber = 3;
+/// A task normally gives up its CPUs while an agent builds its software, and is then handed back to the queue. Once it
+/// has been handed back unstarted this many times, it keeps its CPUs during the build. In a busy cluster it could
+/// otherwise build on one agent after another and never run.
+const PARKED_COUNT_MAX: AttemptNumber = 3;
 
-/// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the attempt number that users see.
+/// Returns whether a lease gives up its reserved resources when its agent reports [`Phase::Building`]. `number` is the
+/// attempt number that users see, which does not count leases that were handed back unstarted.
 ///
-/// Such a lease gives up its reservation, and never starts its program: the agent hands it back when the build ends.
-pub fn is_set_aside_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
-    lease.attempt.saturating_sub(number) < SET_ASIDE_COUNT_MAX
+/// Such a lease is said to be *parked*. It never starts its program: the agent hands it back when the build ends.
+pub fn is_parked_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
+    lease.attempt.saturating_sub(number) < PARKED_COUNT_MAX
 }
 
-/// Returns the memory that a build may use, and that is reserved for it, given that of its task.
+/// Returns the memory that is reserved for building a task's software, which is also the most that the build may use.
 pub fn build_memory_bytes(task_memory_bytes: u64) -> u64 {
     task_memory_bytes.clamp(256 << 20, 2 << 30)
 }
@@ -49,13 +51,16 @@ pub struct AttemptStatus {
     pub phase: Phase,
     /// How long the attempt's program has run.
     pub ran: DurationMs,
-    /// Set once the agent has decided to start only this many tasks of a batch. The others are queued again.
+    /// If the lease covers several tasks and the agent has decided to start only some, how many it starts. The others
+    /// are queued again.
     pub batch_size: Option<u32>,
-    /// How many bytes of files the agent has transferred so far. All of its attempts share one link, and so one count.
+    /// How many bytes of files the agent has transferred so far. The count is for the whole agent, because all of its
+    /// attempts share one network link.
     pub transferred_bytes: u64,
 }
 
-/// Attempts have entered another phase, or have shortened their batch. Short attempts end before they are observed.
+/// An agent reports that some attempts have entered another phase, such as `running`, or will run fewer tasks than
+/// their lease covers. Short attempts end before they are ever reported.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AttemptsObserved {
     pub agent: AgentId,
@@ -70,7 +75,8 @@ pub struct AttemptSalvaged {
     pub agent: AgentId,
     pub shard: ShardIndex,
     pub attempt: AttemptNumber,
-    /// The salvaged result, encoded like the job's other results.
+    /// The stopped attempt's result, which says where its logs and any checkpoint are. It is encoded like the job's
+    /// other results.
     pub result: Vec<u8>,
 }
 
@@ -104,13 +110,13 @@ pub struct TasksResumed {
     pub job: JobId,
     /// The checkpoints, in ascending order of tasks across all parts.
     pub checkpoints: Vec<TaskCheckpoint>,
-    /// The number of tasks whose newest checkpoint has not arrived, so that they go back to an older one or to the
-    /// start.
+    /// The number of tasks whose newest checkpoint never reached the hub. They resume from an older checkpoint, or
+    /// start from the beginning.
     pub undelivered_count: u32,
 }
 
 impl TasksResumed {
-    /// Maximum number of `checkpoints` in one part.
+    /// Maximum number of `checkpoints` in one event.
     pub const PART_MAX: usize = 512;
     /// Maximum number of checkpoints across all `TasksResumed` events of a job.
     pub const TASKS_MAX: usize = 16_384;
@@ -126,7 +132,7 @@ pub struct TaskCheckpoint {
     pub saved_at: Timestamp,
 }
 
-/// A client has added tasks to an open job.
+/// A client has added tasks to an open job, which is a job that accepts more tasks after its submission.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TasksAdded {
     pub job: JobId,
@@ -155,17 +161,18 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
-/// The verdict on a task whose result had to be checked on another agent. It bears on nothing outside the job's
-/// project.
+/// The hub has decided the outcome of a task whose result had to be checked on another agent. The decision has no
+/// consequences outside the job's project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct TaskSettled {
     pub job: JobId,
     pub task: ShardIndex,
-    /// The agents that had the result which stands. If there are none, the task fails as disputed or unconfirmed.
+    /// The agents whose result was accepted as the task's outcome. If there are none, the task fails as disputed or
+    /// unconfirmed.
     pub agreeing: Vec<AgentId>,
-    /// Whether those agents are as many, and as independent, as the job requires.
+    /// Whether enough agents agree, and are independent enough of each other, to meet the job's verification mode.
     pub is_confirmed: bool,
-    /// The agents that had succeeded with another result.
+    /// The agents on which the task succeeded, but with a result that differs from the accepted one.
     pub outvoted: Vec<AgentId>,
 }
 
@@ -176,20 +183,21 @@ pub struct TasksReused {
     pub job: JobId,
     /// The reused tasks, in ascending order across all parts.
     pub ranges: Vec<ReusedRange>,
-    /// In the last part: why the other tasks have to run.
+    /// Why the job's other tasks cannot be reused and have to run. Only the job's last `TasksReused` event has this
+    /// list.
     pub changes: Vec<ChangedTasks>,
 }
 
 impl TasksReused {
-    /// Maximum number of `ranges` in one part.
+    /// Maximum number of `ranges` in one event.
     pub const RANGES_MAX: usize = 1024;
     /// Maximum number of separate ranges that a job's reused tasks form.
     pub const RUNS_MAX: usize = 16_384;
-    /// Maximum number of `changes`, and of runs in each of them.
+    /// Maximum number of `changes`, and of ranges of tasks in each of them.
     pub const CHANGES_MAX: usize = 32;
 }
 
-/// Consecutive tasks that have the results of consecutive tasks of an earlier job.
+/// A range of consecutive tasks that reuse the results of consecutive tasks of an earlier job.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ReusedRange {
     pub tasks: Run,
@@ -204,8 +212,8 @@ pub struct RowOrigin {
     pub job: JobId,
     /// The task's number in that job.
     pub task: ShardIndex,
-    /// The latest job whose plan is known to describe what the task ran. A retry can replace inputs, so this is never a
-    /// retry.
+    /// The latest job whose plan is known to describe what the task ran. This is never a retry, because a retry can
+    /// have other inputs than the tasks whose results it reuses.
     pub described_by: JobId,
 }
 
@@ -216,11 +224,12 @@ impl RowOrigin {
     }
 }
 
-/// Tasks that cannot be reused, for the same reason.
+/// Tasks that all have to run again for the same reason, instead of reusing an earlier job's results.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ChangedTasks {
     pub change: TaskChange,
-    /// For [`TaskChange::Input`], the first path that differs. `None` if the tasks have too many different ones.
+    /// For [`TaskChange::Input`], the first input path that differs. `None` if the tasks differ in too many different
+    /// paths.
     pub path: Option<String>,
     pub count: u32,
     /// The lowest-numbered tasks with this change. `count` includes those that are not listed.
@@ -228,9 +237,9 @@ pub struct ChangedTasks {
 }
 
 named! {
-    /// Why a task cannot have the result of the earlier task with the same parameters.
+    /// Why a task cannot reuse the result of the earlier job's task with the same parameters.
     pub enum TaskChange {
-        /// There is no such task.
+        /// The earlier job has no task with these parameters.
         New = "new",
         NotSucceeded = "not_succeeded",
         Command = "command",
@@ -238,18 +247,20 @@ named! {
         Variables = "variables",
         Input = "input",
         Outputs = "outputs",
-        /// The task's CPUs, GPUs, secrets, volumes or network.
+        /// The task's CPUs, GPUs, secrets, volumes or network access have changed.
         Resources = "resources",
         Seed = "seed",
-        /// The task's position in the job, which its program could read.
+        /// The task's position in the job has changed, and its program could read that position.
         Number = "number",
-        /// What the earlier task ran has been deleted, or is private to another API key.
+        /// The tasks cannot be compared, because the earlier task's definition has been deleted or is private to
+        /// another API key.
         Unknown = "unknown",
-        /// The reused tasks already form too many ranges, or come from too many jobs.
+        /// The job has reached a limit on reused results: they already form too many separate ranges, or come from too
+        /// many jobs.
         Scattered = "scattered",
-        /// The earlier task's result, or an input of its job, has been recalled.
+        /// The earlier task's result, or an input of its job, is in doubt because an agent behind it was found wrong.
         Marked = "marked",
-        /// The earlier job was verified less strictly, or not at all.
+        /// The earlier result cannot be reused, because its job was verified less strictly than the new job asks for.
         Unverified = "unverified",
     }
 }

@@ -26,7 +26,7 @@ pub struct ProjectCreated {
 pub struct ProjectChanged {
     pub project: ProjectId,
     pub name: Option<String>,
-    /// Applies to the shards that are assigned from now on.
+    /// The project's fair-share weight. It applies to the shards that are assigned from now on.
     pub weight: Option<u16>,
     /// Whether the project may overdraw its balance.
     pub is_unlimited: Option<bool>,
@@ -42,7 +42,7 @@ pub struct Quota {
     /// Total size of the project's blobs.
     pub blob_bytes: Option<u64>,
     pub blob_count: Option<u64>,
-    /// Memory for the accumulators of running jobs.
+    /// Memory for the accumulators of running jobs, which are the running aggregates of their results.
     pub accumulator_bytes: Option<u64>,
     /// Concurrent uploads per node.
     pub uploads: Option<u32>,
@@ -64,11 +64,12 @@ pub struct QuotaSet {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectRetentionSet {
     pub project: ProjectId,
-    /// `None` for no limit of the project's own.
+    /// The retention period, or `None` if the project sets no limit of its own.
     pub period: Option<DurationMs>,
 }
 
-/// Allows a provider's agents to run a project's own programs, or withdraws that consent, also from unfinished jobs.
+/// Allows a provider's agents to run a project's own programs, or withdraws that consent. A withdrawal also applies to
+/// unfinished jobs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectConsentSet {
     pub project: ProjectId,
@@ -76,7 +77,8 @@ pub struct ProjectConsentSet {
     pub is_allowed: bool,
 }
 
-/// Allows a provider's agents to run a user's jobs in place, and so to get their environment, or withdraws that consent.
+/// Allows a provider's agents to run a user's jobs in place, or withdraws that consent. Such a job runs in the user's
+/// own folder, so the agent receives the user's environment variables.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct UserConsentSet {
     pub user: UserId,
@@ -88,7 +90,7 @@ pub struct UserConsentSet {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ProjectDeleted {
     pub project: ProjectId,
-    /// The project's available credits, which return to `equity:issued`.
+    /// The project's available credits, which return to the ledger account `equity:issued`.
     pub balance: Credits,
 }
 
@@ -160,11 +162,12 @@ pub struct KeyCreated {
     pub user: Option<UserId>,
     /// The role of a new user.
     pub role: UserRole,
-    /// Whether the key is good only for [`InvitationAccepted`]. It replaces the user's earlier invitations.
+    /// Whether the key is an invitation, which can only be used to accept it ([`InvitationAccepted`]). It replaces the
+    /// user's earlier invitations.
     pub is_invitation: bool,
-    /// Sorted and deduplicated. Empty for a provider key.
+    /// The kinds of access that the key has. Sorted and deduplicated, and empty for a provider key.
     pub scopes: Vec<Scope>,
-    /// `None` for a cluster-wide key or a provider key.
+    /// The project that the key belongs to. `None` for a cluster-wide key or a provider key.
     pub project: Option<ProjectId>,
     /// Set for a provider key, which can only manage this provider's agents and earnings.
     pub provider: Option<ProviderId>,
@@ -189,8 +192,8 @@ pub struct BlobRecorded {
     pub job: Option<JobId>,
     /// The agent that uploaded the blob, and the lease on a shard of `job` under which it did so.
     pub uploader: Option<(AgentId, LeaseId)>,
-    /// The file name. The blobs that a job names are its outputs, which it keeps if it succeeds. A job with
-    /// tasks keeps all that it writes.
+    /// The file name. A blob to which a job gives a name is one of its outputs, and is kept if the job succeeds. A job
+    /// with tasks keeps all the blobs that it writes.
     pub name: Option<String>,
     /// The media type, such as `video/mp4`.
     pub media_type: Option<String>,
@@ -199,10 +202,12 @@ pub struct BlobRecorded {
     pub is_reused: bool,
     /// Whether a client uploaded the blob only in order to submit a job. It then belongs to the jobs that use it.
     pub is_implicit: bool,
-    /// Whether only the user who stored the blob, and the agents of the jobs that use it, can read it. A blob that is
-    /// also stored without this is not private, so that nobody can hide a file from colleagues who have it too.
+    /// Whether only the user who stored the blob, and the agents of the jobs that use it, can read it. If the same blob
+    /// is also stored without this flag, it is not private, so that nobody can hide a file from colleagues who have it
+    /// too.
     pub is_private: bool,
-    /// Whether a node has made the blob from the [attachments](crate::Place) of the results of `job`.
+    /// Whether the blob is a *pack*, in which a node has combined the [attachments](crate::Place) (small logs, files
+    /// and values) of many results of `job`.
     pub is_pack: bool,
 }
 
@@ -213,7 +218,8 @@ pub struct BlobDeleted {
     pub digest: Digest,
 }
 
-/// A client will use these blobs in its next job instead of uploading them again. Each counts as an implicit upload.
+/// A client will use these existing blobs in its next job instead of uploading them again. Each is kept as if the
+/// client had just uploaded it for that job.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct BlobsClaimed {
     pub project: ProjectId,

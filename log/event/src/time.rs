@@ -42,7 +42,7 @@ impl Elapsed {
     }
 }
 
-/// Both clocks at one moment.
+/// The wall-clock date and the reading of the cluster's monotonic clock at the same moment.
 ///
 /// # Examples
 /// ```
@@ -75,7 +75,7 @@ impl Clocks {
         self.at.0.wrapping_sub(self.elapsed.0).cast_signed()
     }
 
-    /// Returns the date at a reading of the monotonic clock, unless the date jumps again.
+    /// Converts a reading of the monotonic clock to a date, assuming that the wall clock does not jump again.
     pub fn date_of(self, elapsed: Elapsed) -> Timestamp {
         Timestamp(elapsed.0.saturating_add_signed(self.offset_ms()))
     }

@@ -34,7 +34,8 @@ named! {
 pub struct SpotCheckAbandoned {
     pub job: JobId,
     pub shards: Runs,
-    /// `no_agent` if no independent agent could run them, or `unanswered` if none returned a result.
+    /// Why the spot checks ended: `no_agent` if no independent agent could run them, or `unanswered` if none returned a
+    /// result.
     pub reason: AbandonReason,
 }
 
@@ -56,7 +57,8 @@ pub struct ShardVerified {
     pub evidence: Vec<EventIndex>,
 }
 
-/// An administrator lets an outvoted agent have a project's unchecked work again. Its recalled results stay recalled.
+/// An administrator lifts the restriction on an agent whose result other agents had outvoted, so that it gets the
+/// project's unverified work again. The results that were taken back from it remain discarded.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct AgentCleared {
     pub project: ProjectId,
@@ -108,11 +110,13 @@ named! {
         Suspended = "suspended",
         /// The agent failed repeatedly, including on a shard that other agents completed.
         Failing = "failing",
-        /// The agent lost a dispute. That is not proof, since the majority may be competitors or run a different build.
-        /// An agent that was already quarantined is idle until an operator releases it.
+        /// Other agents outvoted this agent in a dispute about a result. That is not proof that it was wrong, since the
+        /// majority may be competitors or run a different build. An agent that was already quarantined gets no work
+        /// until an operator releases it.
         Outvoted = "outvoted",
-        /// An anchor contradicted a result that must be bit-identical, but no second agent was available to confirm.
-        /// Treated like `Outvoted`, and the agent also forfeits its earnings in holdback.
+        /// A trust anchor (an agent that the operator trusts) contradicted a result that must be bit-identical, but no
+        /// second agent was available to confirm that. Treated like `Outvoted`, and the agent also forfeits the
+        /// earnings that are still held back.
         Refuted = "refuted",
         /// A result failed the hub's structural checks, and another agent's result for the same shard passed them.
         InvalidResult = "invalid_result",
@@ -132,12 +136,14 @@ impl TrustReason {
 pub struct TrustLevelRequested {
     pub agent: AgentId,
     pub to: TrustLevel,
-    /// Shown to the agent's provider.
+    /// The operator's reason, which is shown to the agent's provider.
     pub reason: String,
-    /// Whether a removal is also a verdict, which marks the agent's results and forfeits its held earnings.
+    /// Whether a removal also declares the agent dishonest, which marks its results as doubtful and forfeits its held
+    /// earnings.
     #[serde(default)]
     pub dishonest: bool,
-    /// Whether those earnings go to the balances of the projects that paid them, instead of their verification budgets.
+    /// Whether the forfeited earnings go to the balances of the projects that paid them, instead of to their
+    /// verification budgets.
     #[serde(default)]
     pub refund: bool,
 }
@@ -166,17 +172,19 @@ pub struct AgentRemoved {
     pub reason: TrustReason,
 }
 
-/// The outcome of recomputing recalled results on which later stages had already been planned.
+/// Results of an agent that was found wrong have been computed again, after later stages had already been planned from
+/// them. The event says whether the new results differ.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct StagesCompared {
     pub job: JobId,
-    /// The first stage whose results changed, or `None` if the recalled results were correct. Every later stage is
+    /// The first stage whose results changed, or `None` if the original results were correct. Every later stage is
     /// discarded and replanned under a new stage number.
     pub changed: Option<u16>,
 }
 
-/// These shards keep failing, but were planned from recalled results. Instead of failing, the job skips them and
-/// treats the recalled stage as changed; see [`StagesCompared`].
+/// These shards keep failing, but were planned from the results of an agent that was later found wrong. Instead of
+/// failing, the job skips them and treats the stage with those results as changed, so that it is replanned from there;
+/// see [`StagesCompared`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct ShardSkipped {
     pub job: JobId,

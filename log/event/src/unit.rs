@@ -16,7 +16,7 @@ pub const CREDITS_MAX: Credits = Credits(1 << 100);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Debug)]
 pub struct Rate {
     pub num: u64,
-    /// Non-zero in every admitted event.
+    /// The denominator. It is non-zero in every event that the log has accepted.
     pub den: u64,
 }
 
@@ -24,7 +24,7 @@ impl Rate {
     /// Returns `⌊amount · num / den⌋`.
     ///
     /// # Panics
-    /// If the product overflows. Admission keeps amounts below [`CREDITS_MAX`] and numerators below 2²⁷.
+    /// If the product overflows. The log accepts only amounts below [`CREDITS_MAX`] and numerators below 2²⁷.
     pub fn of(self, amount: u128) -> u128 {
         amount.checked_mul(u128::from(self.num)).expect("amounts are capped at admission") / u128::from(self.den)
     }

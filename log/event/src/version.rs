@@ -1,4 +1,5 @@
-//! Releases and cluster formats. The encodings of these types are frozen.
+//! Release numbers, and versions of the cluster format that all nodes must share. The encodings of these types must
+//! never change.
 
 use alloc::format;
 use alloc::string::String;
@@ -53,8 +54,8 @@ impl Version {
     /// The version of this build.
     pub const CURRENT: Version = Version::with_format(CLUSTER_FORMAT);
 
-    /// Returns the version of a node that runs `format`, which only tests and simulations vary. A release has only one
-    /// format, so the minor version moves with it.
+    /// Returns the version of a node that runs the cluster format `format`, which only tests and simulations vary. Each
+    /// release has exactly one format, so the minor release number is shifted by the same amount as the format.
     pub const fn with_format(format: u8) -> Version {
         let minor = (Release::CURRENT.minor + format as u16).saturating_sub(CLUSTER_FORMAT as u16);
         Version { format, release: Release { minor, ..Release::CURRENT } }

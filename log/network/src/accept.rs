@@ -1,4 +1,5 @@
-//! Accepts incoming connections. Members may open any link; other nodes may only ask to join.
+//! Accepts incoming connections from other nodes. Members of the cluster may open any kind of link (a stream within the
+//! connection); other nodes may only ask to join.
 
 use crate::framing::{QuicReceiver, QuicSender};
 use crate::greeting::Versions;
@@ -213,7 +214,11 @@ fn deliver(
     let link = Link::new(Box::new(sender), Box::new(receiver));
     // A closed inbox means that the node is shutting down.
     if let Err(mpsc::error::TrySendError::Full(_)) = inbox.try_send(Incoming { from, kind, link }) {
-        tracing::warn!(?from, ?kind, "dropped an incoming link: the inbox is full");
+        tracing::warn!(
+            ?from,
+            ?kind,
+            "dropped an incoming stream from another node: too many are waiting to be handled"
+        );
     }
 }
 
@@ -227,7 +232,8 @@ struct Joining {
     is_idle: bool,
 }
 
-/// A connection's slot in [`JoiningNodes`], released on drop.
+/// A connection's place among the limited connections from non-members in [`JoiningNodes`]. Dropping it frees the
+/// place.
 struct Slot {
     nodes: JoiningNodes,
     connection_id: usize,

@@ -11,9 +11,9 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The loss threshold, as the denominator of a fraction of recent bytes.
+/// Packet loss is tolerated until the lost bytes exceed `RECENT_BYTES` divided by this value.
 const TOLERATED_OF: u64 = 16;
-/// How much traffic counts as recent.
+/// The number of most recently sent bytes over which the loss rate is measured.
 const RECENT_BYTES: u64 = 384 * 1024;
 
 /// A round trip that exceeds the shortest one by this much indicates queueing on the path.
@@ -63,7 +63,8 @@ impl RecentTraffic {
     }
 }
 
-/// Forwards everything to CUBIC except losses below the threshold.
+/// A congestion controller that forwards everything to CUBIC, except occasional packet losses that show no sign of
+/// congestion.
 struct LossTolerant {
     cubic: Box<dyn Controller>,
     recent: RecentTraffic,

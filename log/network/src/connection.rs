@@ -51,7 +51,8 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// The current estimate of the round-trip time.
     fn rtt(&self) -> Duration;
 
-    /// Returns whether the connection runs through a [tunnel](crate::tunnel).
+    /// Returns whether the connection runs through a [tunnel](crate::tunnel), which carries QUIC across networks that
+    /// block UDP.
     fn is_tunnelled(&self) -> bool {
         false
     }

@@ -16,7 +16,7 @@ pub(crate) struct QuicSender(pub SendStream);
 pub(crate) struct QuicReceiver {
     stream: RecvStream,
     buffer: BytesMut,
-    /// A frame that was read before the link was handed over.
+    /// A frame that was already read while the link was being accepted. `recv` returns it first.
     pub first: Option<Bytes>,
     /// Dropped with the link, which signals to the acceptor that the link has closed.
     pub closed: Option<oneshot::Sender<()>>,

@@ -1,4 +1,4 @@
-//! The greeting with which two nodes tell each other their versions. Its encoding is frozen.
+//! The greeting with which two nodes tell each other their versions. Its encoding must never change.
 //!
 //! It is exchanged on the first stream of every connection: the cluster format as one byte, then the major, minor and
 //! patch number of the release as little-endian `u16`. Further bytes are ignored.
@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 /// This node's version, and those that its peers last announced.
 pub(crate) struct Versions {
     pub own: Version,
-    /// All nodes that are not members share the key `None`.
+    /// The version that each peer last announced. All nodes that are not members share the key `None`.
     peers: Mutex<HashMap<Option<NodeId>, Announced>>,
 }
 

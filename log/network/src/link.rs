@@ -9,10 +9,11 @@ use tokio::sync::mpsc;
 
 /// Maximum size of a frame.
 pub const FRAME_BYTES_MAX: usize = 1 << 20;
-/// Capacity of an [`Inbox`].
+/// Maximum number of incoming links that can wait in an [`Inbox`] to be handled.
 pub const INBOX_LINKS_MAX: usize = 256;
 
-/// The purpose of a link. Each kind uses separate links, and bulk transfers have a connection of their own.
+/// The purpose of a link, which is a stream of frames between two nodes. Each purpose uses separate links, and bulk
+/// transfers have a connection of their own.
 ///
 /// The discriminant is sent as the first byte of the stream and is part of the peer protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -21,9 +22,9 @@ pub enum LinkKind {
     Append = 2,
     Vote = 3,
     Snapshot = 4,
-    /// Sealed segments of the log's archive.
+    /// Transfers of the files (segments) in the log's archive.
     Archive = 5,
-    /// Read indices, for linearizable reads on followers.
+    /// A follower's requests for the leader's commit index, which it needs for linearizable reads.
     Read = 6,
     /// Handled by the hub: commands forwarded to the leader, and queries to a specific node.
     Forward = 7,
@@ -31,8 +32,9 @@ pub enum LinkKind {
     Blob = 8,
     /// Handled by the hub: join requests from new nodes.
     Join = 9,
-    /// Like `Blob`, for a transfer that is worth a TCP connection of its own. The peer may not see such a link close
-    /// until both of its halves are dropped. If it stalls, it breaks at both ends, and the next one uses QUIC.
+    /// Like `Blob`, for a transfer that is large enough to be worth a TCP connection of its own. The peer may not see
+    /// such a link close until both of its halves are dropped. If the transfer stalls, the link breaks at both ends,
+    /// and the next such link uses QUIC.
     LargeBlob = 10,
 }
 
@@ -55,7 +57,8 @@ impl LinkKind {
         matches!(self, LinkKind::Snapshot | LinkKind::Archive | LinkKind::Blob | LinkKind::LargeBlob)
     }
 
-    /// Returns whether the hub handles the link. Its messages depend on the cluster format, unlike those of the log.
+    /// Returns whether the hub, rather than the log, handles this kind of link. The hub's messages can change between
+    /// cluster formats, so both nodes need the same format. The log's messages do not change.
     pub fn is_for_hub(self) -> bool {
         matches!(self, LinkKind::Forward | LinkKind::Blob | LinkKind::LargeBlob | LinkKind::Join)
     }

@@ -73,10 +73,10 @@ pub struct QuicTransport {
     peers: Mutex<HashMap<(NodeId, bool), mpsc::Sender<Waiting>>>,
 }
 
-/// A caller waiting for a connection.
+/// The channel on which a caller waits for the connection to a peer.
 type Waiting = oneshot::Sender<io::Result<Greeted>>;
 
-/// An outgoing connection, and the versions of its two ends.
+/// An outgoing connection on which the two nodes have exchanged their versions, and those versions.
 #[derive(Clone)]
 pub(crate) struct Greeted {
     connection: Arc<Connection>,
@@ -164,11 +164,12 @@ impl QuicTransport {
     /// it stays bound until the endpoint's tasks have ended.
     pub async fn release(&self) {
         self.shutdown().await;
-        // An endpoint lets go of its socket only in exchange for another, and keeps the one before that as well.
+        // A quinn endpoint releases its socket only when it is rebound to another, and it also keeps the previous
+        // socket. So rebind twice.
         for _ in 0..2 {
             let replacement = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));
             if let Err(error) = replacement.and_then(|socket| self.dialer.endpoint.rebind(socket)) {
-                tracing::debug!(%error, "failed to release the address for peers");
+                tracing::debug!(%error, "failed to release the address that listens for other nodes");
             }
         }
     }
@@ -300,7 +301,7 @@ impl JoinTransport for QuicTransport {
 }
 
 fn not_in_directory(node: NodeId) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("{node} is not in the directory"))
+    io::Error::new(io::ErrorKind::NotFound, format!("the address or key of node {node} is unknown"))
 }
 
 /// Opens a link. A link for the hub requires both nodes to have the same cluster format.

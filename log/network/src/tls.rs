@@ -22,15 +22,16 @@ pub fn server_name(key: &PublicKey) -> String {
     format!("key-{}.{TLS_NAME}", forge_event::digest::hex(&key[..8]))
 }
 
-/// Chooses the cryptography of this process's HTTP clients, unless that has been done. reqwest requires it.
+/// Installs the default rustls crypto provider for this process's HTTP clients, unless one is already installed.
+/// reqwest requires it.
 pub fn install_crypto_provider() {
     let mut provider = CryptoProvider::clone(crypto_provider());
-    // Other people's servers may insist on it.
+    // Third-party servers may require the P-384 curve.
     provider.kx_groups.push(ring::kx_group::SECP384R1);
     let _ = provider.install_default();
 }
 
-/// Returns the cryptography of the hub's servers, and of connections with pinned keys.
+/// Returns the rustls crypto provider for the hub's servers, and for connections with pinned keys.
 pub fn crypto_provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
@@ -103,7 +104,8 @@ pub(crate) fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKe
     key.ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))
 }
 
-/// Chooses between a server's own certificate and that of its alias.
+/// Chooses which certificate a server presents: its own, or that of its alias (a second key pair that all nodes can
+/// share) if the client asks for that by name.
 #[derive(Debug)]
 struct KeyResolver {
     own: Arc<CertifiedKey>,

@@ -1,6 +1,6 @@
 //! QUIC over any channel of messages, for networks that block UDP. Each message is one datagram.
 //!
-//! The channel need not be private or authentic, because QUIC is both.
+//! The channel need not be encrypted or authenticated, because QUIC does both itself.
 
 use bytes::Bytes;
 use futures::{Sink, Stream, StreamExt, stream};
@@ -14,15 +14,18 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The address of the other end of any tunnel. It is in the discard prefix of RFC 6666, so no real peer has it.
+/// The placeholder address of the other end of every tunnel. It is in the discard prefix of RFC 6666, so no real peer
+/// has it.
 pub const PEER: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1)), 443);
 /// Maximum size of a message.
 pub const MESSAGE_BYTES_MAX: usize = 2048;
-/// A suitable size for a channel's buffers, of which a node may have thousands.
+/// A suitable buffer size for the channel that carries a tunnel. It is small, because a node may have thousands of
+/// tunnels.
 pub const BUFFER_BYTES: usize = 8 * MESSAGE_BYTES_MAX;
 /// Maximum number of datagrams that wait in each direction.
 const QUEUED_MAX: usize = 256;
-/// Time for an endpoint to handle the last datagrams, which may say why its connection was closed.
+/// How long an endpoint stays open after its tunnel has ended, so that it can handle the last datagrams. They may say
+/// why the connection was closed.
 const LINGER: Duration = Duration::from_millis(100);
 
 /// Returns an endpoint whose only peer is [`PEER`], and a future that carries its datagrams until the channel ends, and

@@ -1,4 +1,5 @@
-//! Quarantines damaged segments, and restores damaged or missing ones from the Raft log or a peer.
+//! Moves damaged segments of the archive aside (quarantines them), and restores damaged or missing ones from the Raft
+//! log or a peer.
 
 use super::format::{SegmentWriter, read_back};
 use super::read::{NextBatch, RaftLogBatches};
@@ -13,12 +14,13 @@ use std::io;
 
 /// The errno for an unreadable disk block.
 const EIO: i32 = 5;
-/// How many batches [`Archive::accept_loss`] considers as the first one after a gap.
+/// How many batches at the start of the Raft log [`Archive::accept_loss`] tries, when it looks for the first applied
+/// batch after a gap in the history.
 const CANDIDATES_MAX: usize = 64;
 
 impl Archive {
-    /// Returns the first and last event of each damaged or missing segment, in order. A damaged or missing handover
-    /// snapshot counts as its last event.
+    /// Returns the first and last event of each damaged or missing segment, in order. A damaged or missing snapshot
+    /// from an upgrade (a handover snapshot) is listed as a range that has only its last event.
     pub(crate) fn damaged(&self) -> Vec<(EventIndex, EventIndex)> {
         let local = self.local();
         let segments = local.damaged_segments().map(|segment| (segment.sealed.first(), segment.sealed.last()));
@@ -28,7 +30,8 @@ impl Archive {
         damaged
     }
 
-    /// Quarantines `file` if `error` indicates damage, and returns the error to report to the reader.
+    /// If `error` indicates that the segment `file` is damaged, marks it as damaged and moves it aside. Returns the
+    /// error to report to the reader.
     pub(super) fn quarantine_damaged(&self, file: &SegmentFile, error: ReadError) -> ReadError {
         let is_damage = match &error {
             ReadError::Corrupt { .. } => true,
@@ -61,13 +64,15 @@ impl Archive {
                 "archive segment is damaged; its events are unavailable on this node until it is repaired"
             );
             if let Err(error) = self.files.quarantine(&file.name) {
-                tracing::error!(file = file.name, %error, "failed to quarantine the damaged segment");
+                tracing::error!(file = file.name, %error, "failed to move the damaged archive segment to the \
+                    quarantine folder");
             }
         }
         ReadError::Damaged { first, last }
     }
 
-    /// See [`Log::scrub`](crate::Log::scrub).
+    /// Verifies the first archive file that ends after event `after`, and returns its last event and its size in bytes;
+    /// see [`Log::scrub`](crate::Log::scrub).
     pub(crate) fn scrub(&self, after: EventIndex) -> Option<(EventIndex, u64)> {
         let segment = self.local().intact_segments().find(|segment| segment.sealed.last() > after).cloned();
         let handover = self.handovers().into_iter().find(|handover| handover.last() > after);
@@ -113,9 +118,14 @@ impl Archive {
             local.segments.insert(position + 1, rest);
         }
         drop(local);
-        tracing::warn!(file = name, first = first.0, last = sealed.last().0, "repaired a damaged segment");
+        tracing::warn!(
+            file = name,
+            first = first.0,
+            last = sealed.last().0,
+            "repaired a damaged segment of the log's archive"
+        );
         if let Err(error) = self.files.remove_quarantined(&name) {
-            tracing::warn!(file = name, %error, "failed to remove the quarantined segment");
+            tracing::warn!(file = name, %error, "failed to remove the damaged copy of a repaired archive segment");
         }
     }
 
@@ -142,7 +152,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Rebuilds a segment starting at Raft entry `from`. If `lost` spans several segments, rebuilds the first.
+    /// Rebuilds the segment `lost` from the Raft log, starting at entry `from`. If `lost` spans several segments,
+    /// rebuilds only the first. Returns `None` if the Raft log no longer has the entries.
     fn rewrite_segment(
         &self,
         lost: &SegmentFile,
@@ -208,7 +219,7 @@ impl Archive {
 impl LocalSegments {
     /// Segments whose file is damaged or missing.
     pub(super) fn damaged_segments(&self) -> impl Iterator<Item = &SegmentFile> {
-        // Every status asks for these, and `take` spares an intact archive the search.
+        // Every status report calls this. With `take`, the search ends at once if no segment is damaged.
         self.segments.iter().filter(|segment| self.damaged.contains(&segment.sealed.first())).take(self.damaged.len())
     }
 
@@ -219,7 +230,8 @@ impl LocalSegments {
 }
 
 impl SegmentFile {
-    /// Creates a placeholder for the missing batches between two heads.
+    /// Creates a placeholder for a missing segment, which covers the batches between the hash chain positions `before`
+    /// and `head`.
     pub fn lost(before: Head, head: Head, cluster: Digest, raft_index: u64) -> SegmentFile {
         let sealed = SealedSegment { cluster, before, head, raft_index, digest: Digest::default(), bytes: 0 };
         SegmentFile { name: segment_name(sealed.first()), sealed }

@@ -29,7 +29,7 @@ const BLOCK_VERSION: u8 = 1;
 const BLOCK_BYTES: usize = 64 * 1024;
 /// Maximum size of a block, compressed or not.
 const BLOCK_BYTES_MAX: usize = 2 * (BLOCK_BYTES + BATCH_BYTES_MAX);
-/// The DEFLATE level. Much of a batch is incompressible digests and salt, so higher levels gain little.
+/// The DEFLATE level. It is low because much of a batch is digests and random bytes, so higher levels gain little.
 const COMPRESSION_LEVEL: u8 = 2;
 /// Bytes per read call.
 const READ_BYTES: usize = 256 * 1024;
@@ -80,7 +80,8 @@ impl SegmentWriter {
         self.write(&frame(BLOCK_VERSION, &payload))
     }
 
-    /// Finishes the file, then reads it back to verify it. The caller writes the sidecar.
+    /// Finishes the segment file, then reads it back to verify it. The caller then writes the sidecar file with the
+    /// segment's metadata.
     ///
     /// # Errors
     /// If the file cannot be written or read back, or fails verification.
@@ -150,7 +151,8 @@ pub struct SegmentReader {
     /// Blocks that end before this event are skipped.
     pub from: EventIndex,
     pub head: Head,
-    /// The expected final head, or `None` if the sidecar is missing.
+    /// The head of the hash chain that is expected after the last batch, or `None` if the segment's metadata file is
+    /// missing.
     pub end: Option<Head>,
     done: bool,
 }

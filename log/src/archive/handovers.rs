@@ -1,4 +1,5 @@
-//! Keeps the snapshot at the end of each earlier cluster format, so that an auditor can repeat the import.
+//! Keeps the *handover snapshots*. A handover is a point in the log at which an upgrade ended one cluster format. The
+//! snapshot at that point lets an auditor repeat the conversion of the state to the next format.
 //!
 //! Every snapshot's header lists the log's handovers, so a node knows which of these files it lacks.
 
@@ -11,29 +12,32 @@ use forge_event::{Digest, EventIndex};
 use std::io;
 
 impl Archive {
-    /// Returns every handover in the log's history, including those that have been pruned.
+    /// Returns every point in the log's history at which an upgrade ended a cluster format, including those that have
+    /// been pruned.
     pub(crate) fn all_handovers(&self) -> Vec<Handover> {
         self.handovers.borrow().clone()
     }
 
-    /// Returns the handovers that have not been pruned, oldest first.
+    /// Returns the points at which an upgrade ended a cluster format and that have not been pruned, oldest first.
     pub(crate) fn handovers(&self) -> Vec<Handover> {
         let pruned = self.pruned();
         self.all_handovers().into_iter().filter(|handover| handover.last() >= pruned).collect()
     }
 
-    /// Verifies the snapshot of a handover, and remembers the outcome. Returns `None` if it is damaged or missing.
+    /// Verifies the snapshot that was kept at an upgrade (`handover`), and remembers the outcome. Returns `None` if it
+    /// is damaged or missing.
     pub(crate) fn check_handover(&self, handover: &Handover) -> Option<SegmentFile> {
         let verified = self.verify_handover(handover);
         if let Err(error) = &verified {
-            tracing::debug!(%error, "a handover snapshot is damaged or missing");
+            tracing::debug!(%error, "the snapshot from an earlier upgrade is damaged or missing");
         }
         let file = verified.ok();
         self.local().handovers.insert(handover.last(), file.clone());
         file
     }
 
-    /// Describes the snapshot of a handover as a segment without batches, so that it can be copied like one.
+    /// Verifies the snapshot that was kept at an upgrade, and describes it as a segment without batches, so that it can
+    /// be copied like a segment.
     fn verify_handover(&self, handover: &Handover) -> io::Result<SegmentFile> {
         let file = handover.file(&self.files);
         let head = handover.head;
@@ -46,7 +50,8 @@ impl Archive {
         Ok(SegmentFile { name: file.name, sealed })
     }
 
-    /// Returns the handovers whose snapshot is damaged or missing, after verifying those that are new.
+    /// Returns the upgrade points whose snapshot is damaged or missing. First verifies the snapshots that have not been
+    /// checked yet.
     pub(super) fn lost_handovers(&self) -> Vec<Handover> {
         let mut handovers = self.handovers();
         handovers.retain(|handover| {
@@ -56,7 +61,7 @@ impl Archive {
         handovers
     }
 
-    /// Removes the snapshots of the handovers before event `pruned`.
+    /// Removes the snapshots that were kept at upgrades before event `pruned`.
     pub(super) fn remove_handovers(&self, pruned: EventIndex) -> io::Result<()> {
         self.local().handovers.retain(|last, _| *last >= pruned);
         let mut outdated = self.all_handovers().into_iter().filter(|handover| handover.last() < pruned);

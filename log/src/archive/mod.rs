@@ -46,7 +46,7 @@
 //!   it simply starts again after a crash.
 //! * The base is durable before any segment that it replaces is deleted.
 //! * A full disk only postpones sealing, and the batches stay in the Raft log. Any other failure to write a new segment
-//!   poisons the log's store, which halts the node.
+//!   marks the log's store as failed, which halts the node.
 
 mod damage;
 mod format;
@@ -96,7 +96,7 @@ pub struct Archive {
     segment_events: u64,
     local: Mutex<LocalSegments>,
     count: watch::Sender<u64>,
-    /// The end of each earlier cluster format, oldest first.
+    /// The points in the log at which an upgrade ended an earlier cluster format, oldest first.
     handovers: watch::Receiver<Vec<Handover>>,
     /// A semaphore with one permit, so that only one base (the snapshot that replaces pruned segments) is written at a
     /// time.
@@ -113,21 +113,23 @@ struct LocalSegments {
     /// A prefix of the next segment: the batches up to an installed snapshot, which were never in this node's Raft
     /// log. Deleted once the full segment exists.
     partial: Option<SegmentFile>,
-    /// The handover snapshots that have been checked, by their last event. `None` if one is damaged or missing.
+    /// The snapshots from upgrades that have been checked, keyed by their last event. `None` if the snapshot is damaged
+    /// or missing.
     handovers: BTreeMap<EventIndex, Option<SegmentFile>>,
-    /// Batches after the last segment that a reader has passed, by their last event, with their Raft index and head.
-    /// The Raft log cannot be searched instead, because it also contains batches that were never applied.
+    /// Starting points for reading the Raft log after the last segment. Maps the last event of some batches that
+    /// readers have passed to each batch's Raft index and hash chain head. A search of the Raft log cannot replace
+    /// this, because that log also contains batches that were never applied.
     bookmarks: BTreeMap<u64, (u64, Head)>,
 }
 
 impl LocalSegments {
-    /// The number of segments, apart from the base.
+    /// Returns the number of segments, not counting the snapshot that replaces pruned events.
     fn count(&self) -> u64 {
         self.segments.len() as u64 - u64::from(self.base().is_some())
     }
 }
 
-/// The background task that seals new segments, fetches missing ones from peers and repairs damaged ones.
+/// The background task that writes new archive segments, fetches missing ones from peers and repairs damaged ones.
 pub(crate) struct ArchiveTask {
     pub archive: Arc<Archive>,
     pub progress: AppliedProgress,
@@ -194,7 +196,8 @@ impl Archive {
             .map(|segment| segment.sealed.raft_index)
     }
 
-    /// Returns the intact segments that end after event `after`, without the base.
+    /// Returns the intact segments that end after event `after`. The snapshot that replaces pruned events is not
+    /// included.
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
         let local = self.local();
         let start = local.segments.partition_point(|file| file.sealed.last() <= after);
@@ -204,7 +207,8 @@ impl Archive {
         files.map(|file| file.sealed).collect()
     }
 
-    /// Returns the base, the segments and the partial segment in order, whether or not they are intact.
+    /// Returns the archive's files in order, whether or not they are intact: the snapshot that replaces pruned events,
+    /// the complete segments, and the partial segment.
     pub(crate) fn files_held(&self) -> Vec<SegmentFile> {
         let local = self.local();
         local.segments.iter().chain(&local.partial).cloned().collect()

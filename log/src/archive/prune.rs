@@ -1,7 +1,7 @@
 //! Replaces the oldest segments with the *base*: a snapshot of the state at their end.
 //!
-//! The base stands in for events 1 to its head as the archive's first segment, so it is listed, scrubbed, fetched and
-//! repaired like any other. It is durable before anything is removed.
+//! The base takes the place of all events up to that point, as the archive's first segment. It is therefore listed,
+//! checked, fetched and repaired like any other segment. It is durable before anything is removed.
 
 use super::format::digest_of;
 use super::segment::{SegmentFile, base_name, remove_pruned};
@@ -97,7 +97,7 @@ impl Archive {
         let segments = removed.iter().filter(|segment| !segment.is_base());
         let bytes = segments.clone().map(|segment| segment.sealed.bytes).sum::<u64>();
         let segments = segments.count();
-        tracing::info!(last = last.0, segments, bytes, "pruned the archive");
+        tracing::info!(last = last.0, segments, bytes, "pruned the archive of the event log");
         Ok(())
     }
 }

@@ -36,11 +36,11 @@ const LIST_MAX: usize = 1024;
 enum PullRequest {
     /// Lists the segments that end after this event.
     List { after: u64 },
-    /// Fetches the segment or base that starts with this event.
+    /// Fetches the segment that starts with this event, or the snapshot that replaces the pruned events from there.
     Segment { first: u64 },
     /// Fetches the accepted batches after `after`, up to Raft entry `upto`.
     Batches { after: Head, upto: u64 },
-    /// Fetches the snapshot at the end of this cluster format.
+    /// Fetches the snapshot that was kept when an upgrade ended this cluster format.
     Handover { format: u8 },
 }
 
@@ -73,19 +73,20 @@ impl ArchiveTask {
     /// Repairs damaged segments, from the Raft log if possible and otherwise from peers.
     pub(super) async fn repair(&self) {
         if let Err(error) = self.archive.reseal(*self.progress.applied.borrow()) {
-            tracing::info!(%error, "failed to rebuild a damaged segment from the Raft log");
+            tracing::info!(%error, "failed to rebuild a damaged archive segment from the Raft log");
         }
         for peer in self.peers() {
             if self.archive.damaged().is_empty() {
                 return;
             }
             if let Err(error) = self.repair_from(peer).await {
-                tracing::info!(%peer, %error, "failed to repair a damaged segment from peer");
+                tracing::info!(%peer, %error, "failed to repair a damaged archive segment from peer");
             }
         }
     }
 
-    /// Replaces each damaged segment of which `peer` has a copy, then fetches the lost handover snapshots.
+    /// Replaces each damaged segment of which `peer` has a copy, then fetches any damaged or missing snapshots from
+    /// upgrades.
     async fn repair_from(&self, peer: NodeId) -> io::Result<()> {
         let archive = &self.archive;
         let mut link = within(MESSAGE_DEADLINE, self.transport.open(peer, LinkKind::Archive)).await?;
@@ -120,7 +121,7 @@ impl ArchiveTask {
         let _permit = archive.begin_pruning()?;
         // A base that ends at the same event as this node's is useful only if the local one is damaged.
         if sealed.last() < archive.pruned() || archive.base().is_some_and(|(_, last)| last == sealed.last()) {
-            return Err(io::Error::other("the peer has not pruned further than this node"));
+            return Err(io::Error::other("the peer has not pruned its archive further than this node"));
         }
         if sealed.head.events > self.progress.applied.borrow().head.events {
             return Err(io::Error::other("the peer has pruned events that this node has not applied yet"));
@@ -130,12 +131,13 @@ impl ArchiveTask {
         read_back(&archive.files, &base).map_err(io::Error::other)?;
         let header = SnapshotFile { files: archive.files.clone(), name: base.name.clone() }.verify()?;
         if header.head != sealed.head || sealed.before != Head::default() {
-            return Err(invalid_data("the peer's base does not match its metadata"));
+            return Err(invalid_data("the peer's snapshot of its pruned events does not match its metadata"));
         }
         archive.set_base(base)
     }
 
-    /// Fetches history from each peer in turn until the gap is closed.
+    /// Asks each peer in turn for the history that this node lacks, until there is no gap between its archive and its
+    /// Raft log.
     pub(super) async fn pull(&mut self) {
         let peers = self.peers();
         let applied = *self.progress.applied.borrow();
@@ -150,7 +152,7 @@ impl ArchiveTask {
             match self.pull_from(peer).await {
                 Ok(()) if !self.archive.is_incomplete() => return,
                 Ok(()) => {}
-                Err(error) => tracing::info!(%peer, %error, "failed to fetch history from peer"),
+                Err(error) => tracing::info!(%peer, %error, "failed to fetch the log's history from peer"),
             }
         }
         sleep(PAUSE).await;
@@ -218,7 +220,7 @@ impl ArchiveTask {
             // Give up if the batches complete a segment. This node could not seal it, because that needs the Raft index
             // of its last batch, which is not sent. A later attempt fetches the peer's sealed segment instead.
             if head.events / archive.segment_events > after.head.events / archive.segment_events {
-                return Err(io::Error::other("the peer has not sealed its next segment yet"));
+                return Err(io::Error::other("the peer has not finished writing its next archive segment yet"));
             }
             let writer = match &mut writer {
                 Some(writer) => writer,
@@ -233,7 +235,9 @@ impl ArchiveTask {
             writer.push(&read)?;
         }
 
-        let Some(writer) = writer else { return Err(invalid_data("the peer returned no batches for the gap")) };
+        let Some(writer) = writer else {
+            return Err(invalid_data("the peer returned no batches for the gap in this node's history"));
+        };
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
         archive.set_partial(Some(partial.clone()));
         // The peer may have omitted batches, so check that they chain through the Raft log to this node's head.
@@ -267,7 +271,7 @@ async fn list(link: &mut Link, after: u64) -> io::Result<Listing> {
     }
 }
 
-/// Fetches and verifies a segment. The caller writes its sidecar.
+/// Fetches and verifies a segment. The caller then writes the sidecar file with the segment's metadata.
 async fn fetch(link: &mut Link, archive: &Archive, metadata: SealedSegment) -> io::Result<SegmentFile> {
     let segment = SegmentFile { name: segment_name(metadata.first()), sealed: metadata };
     download(link, archive, &segment).await?;
@@ -280,13 +284,15 @@ async fn download(link: &mut Link, archive: &Archive, segment: &SegmentFile) -> 
     receive_file(link, request, archive.files.create(&segment.name)?, segment.sealed.bytes).await
 }
 
-/// Fetches and verifies the handover snapshots that are damaged or missing.
+/// Fetches and verifies the snapshots from earlier upgrades that are damaged or missing on this node.
 async fn fetch_handovers(link: &mut Link, archive: &Archive) -> io::Result<()> {
     for handover in archive.lost_handovers() {
         let file = archive.files.create(&handover.file(&archive.files).name)?;
         let request = PullRequest::Handover { format: handover.version.format };
         receive_file(link, request, file, SNAPSHOT_BYTES_MAX).await?;
-        archive.check_handover(&handover).ok_or_else(|| invalid_data("the peer's handover snapshot is damaged"))?;
+        archive
+            .check_handover(&handover)
+            .ok_or_else(|| invalid_data("the peer's snapshot from an earlier upgrade is damaged"))?;
     }
     Ok(())
 }

@@ -13,7 +13,8 @@ use openraft::EntryPayload;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Number of bookmarks in a stretch of the Raft log that is as long as a segment.
+/// How many bookmarks are kept for each segment's worth of events in the Raft log. A bookmark is a position at which a
+/// later reader can start.
 const BOOKMARKS_PER_SEGMENT: u64 = 256;
 
 /// Reads batches in order, first from segments and then from the Raft log.
@@ -213,7 +214,8 @@ impl Archive {
         Ok(ReadBatch { batch, frame, spans, head })
     }
 
-    /// See `Log::read_frames`.
+    /// Streams the undecoded batches from the one that contains event `from` up to `end`. This implements
+    /// `Log::read_frames`.
     pub(crate) fn read(
         self: Arc<Self>,
         from: EventIndex,

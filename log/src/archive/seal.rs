@@ -1,4 +1,5 @@
-//! The archive task's main loop, which seals a segment whenever enough batches have been applied.
+//! The archive task's main loop, which *seals* (writes and verifies) a new segment whenever enough batches have been
+//! applied.
 
 use super::format::SegmentWriter;
 use super::read::History;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, timeout};
 const RECHECK: Duration = Duration::from_secs(1);
 /// Delay between attempts to repair damaged segments.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
-/// Batches written between yields.
+/// How many batches are written to a segment before the task yields to other tasks.
 const BATCHES_PER_SLICE: usize = 64;
 
 impl ArchiveTask {
@@ -45,7 +46,9 @@ impl ArchiveTask {
                     Err(ReadError::Incomplete { .. } | ReadError::Damaged { .. }) => break,
                     // The disk is full. The batches stay in the Raft log until they can be archived.
                     Err(ReadError::Io { source, .. }) if is_disk_full(&source) => break,
-                    Err(error) => self.archive.store.fail(&format!("cannot seal a segment: {error}")),
+                    Err(error) => {
+                        self.archive.store.fail(&format!("cannot write a segment of the log's archive: {error}"))
+                    }
                 }
                 return;
             }
@@ -64,8 +67,8 @@ impl Archive {
         applied.head.events / self.segment_events > self.sealed_end().head.events / self.segment_events
     }
 
-    /// Seals the next segment. It ends with the batch that reaches the next multiple of `segment_events`, so
-    /// segments are identical on all nodes.
+    /// Writes and verifies the next segment. It ends with the batch that reaches the next multiple of `segment_events`,
+    /// so segments are identical on all nodes.
     async fn seal(self: &Arc<Self>, applied: AppliedPosition) -> Result<(), ReadError> {
         let before = self.sealed_end().head;
         let name = segment_name(EventIndex(before.events + 1));

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-/// The folder that holds the archive's segments and their sidecars.
+/// The folder that holds the archive's segments, and the sidecar files with their metadata.
 pub const FOLDER: &str = "archive";
 const PARTIAL_SUFFIX: &str = ".stub";
 const BASE_SUFFIX: &str = ".base";
 const SIDECAR_VERSION: u8 = 2;
-/// Maximum size of a sidecar file.
+/// Maximum size of a sidecar, the small file with a segment's metadata.
 const SIDECAR_BYTES_MAX: usize = 4096;
 
 /// A segment file and the metadata from its sidecar.
@@ -30,12 +30,12 @@ pub struct SegmentFile {
 }
 
 impl SegmentFile {
-    /// Whether the file is a snapshot that stands in for pruned events.
+    /// Whether the file is the archive's *base*: a snapshot that takes the place of the pruned events.
     pub fn is_base(&self) -> bool {
         self.name.ends_with(BASE_SUFFIX)
     }
 
-    /// Writes the sidecar of a verified segment, which makes it visible to [`list`].
+    /// Writes the metadata of a verified segment to its sidecar file, which makes the segment visible to [`list`].
     ///
     /// # Errors
     /// If the file cannot be written.
@@ -60,17 +60,18 @@ pub fn segment_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}.segment", first.0)
 }
 
-/// The file name of [`LocalSegments::partial`].
+/// Returns the path of the partial segment ([`LocalSegments::partial`]) that starts at event `first`.
 pub fn partial_name(first: EventIndex) -> String {
     format!("{FOLDER}/{:020}{PARTIAL_SUFFIX}", first.0)
 }
 
-/// The file name of the base that replaces the events up to `last`.
+/// Returns the path of the snapshot that replaces the pruned events up to `last`, which is called the base.
 pub fn base_name(last: EventIndex) -> String {
     format!("{FOLDER}/{:020}{BASE_SUFFIX}", last.0)
 }
 
-/// Removes the segments and earlier bases that `base` replaces.
+/// Removes the files that `base`, the snapshot at the end of the pruned events, replaces: older segments and earlier
+/// such snapshots.
 ///
 /// # Errors
 /// If the archive cannot be listed, or a file cannot be removed.
@@ -148,7 +149,7 @@ fn read_sidecars(files: &Arc<dyn Files>) -> io::Result<(Vec<SegmentFile>, Vec<Se
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                tracing::warn!(%error, "quarantining a corrupt segment sidecar");
+                tracing::warn!(%error, "moving an archive segment's corrupt metadata file to the quarantine folder");
                 files.quarantine(&path)?;
             }
             Err(error) => return Err(error),
@@ -181,8 +182,8 @@ fn has_expected_size(files: &Arc<dyn Files>, file: &SegmentFile) -> io::Result<b
     }
 }
 
-/// Verifies a segment that has no sidecar and rebuilds the sidecar. The segment's true Raft index is lost, so the
-/// caller passes a lower bound, which at worst makes readers start too early in the Raft log.
+/// Verifies a segment whose metadata file (its sidecar) is missing, and rebuilds that file. The segment's true Raft
+/// index is lost, so the caller passes a lower bound, which at worst makes readers start too early in the Raft log.
 fn rebuild_sidecar(
     files: &Arc<dyn Files>,
     before: Head,
@@ -200,7 +201,7 @@ fn rebuild_sidecar(
     file.sealed.head = reader.head;
     file.sealed.digest = digest_of(files, &file.name, bytes)?;
     file.write_sidecar(files).map_err(|error| io_error(&file.name, error))?;
-    tracing::warn!(file = file.name, "rebuilt a missing segment sidecar");
+    tracing::warn!(file = file.name, "rebuilt the missing metadata file of an archive segment");
     Ok(file)
 }
 

@@ -33,7 +33,7 @@ const MEMBERSHIP_DEADLINE: Duration = Duration::from_secs(30);
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(120);
 const PURGE_DEADLINE: Duration = Duration::from_secs(30);
-/// Delay between attempts to pass a read barrier.
+/// Delay between attempts to get the leader's commit index for a linearizable read.
 const BARRIER_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum size of a frame, including its header.
 const FRAME_BYTES_MAX: usize = BATCH_BYTES_MAX + FRAME_HEADER_BYTES;
@@ -133,7 +133,7 @@ impl Log for RaftLog {
         // Prefer the newest regular snapshot in the range, then that of the last upgrade, and then the one that
         // replaces the pruned events (the base).
         let fallback = handover.map(|handover| handover.file(&archive.files)).or(base);
-        // Ignore snapshots from before the pruned point or a handover, because no replay could start there.
+        // Ignore snapshots from before the pruned point or the last upgrade, because no replay could start there.
         let after = handover.map_or(after, |handover| handover.last()).max(archive.pruned());
         let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
         let Some(file) = newer.or(fallback) else { return Ok(None) };

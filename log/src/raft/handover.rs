@@ -1,4 +1,5 @@
-//! Brings a running log to a handover point (see [`crate::handover`]).
+//! Prepares a running log for an upgrade, by writing the snapshot from which a build with the next cluster format takes
+//! over (see [`crate::handover`]).
 
 use super::Core;
 use crate::apply::{AppliedProgress, Applier};
@@ -14,13 +15,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How often a node checks whether its format has ended. Polling keeps the check off the path of every append.
+/// How often a node checks whether an upgrade has ended its cluster format. Polling keeps the check off the path of
+/// every append.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a shutdown waits for its snapshot.
 const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Takes a snapshot once a batch has been applied to an imported state. From then on, the previous build refuses the
-/// directory instead of opening a projection that this build has changed.
+/// Completes an upgrade on this node, by taking a snapshot as soon as a batch has been applied to the converted state.
+/// From then on, the previous build refuses the data directory, instead of opening on-disk data that this build has
+/// changed.
 pub(super) async fn conclude_import(raft: Raft<Types, Applier>, progress: AppliedProgress) {
     let mut applied = progress.applied.subscribe();
     let has_continued = applied.wait_for(|applied| !progress.is_imported(applied.head)).await.is_ok();
@@ -43,7 +46,8 @@ impl Core {
         Err(NotReady::Stopped)
     }
 
-    /// Takes a snapshot, and marks it as a handover point if this build can apply no further batch.
+    /// Takes a snapshot and returns its Raft index. If an upgrade has ended this build's cluster format, also marks the
+    /// snapshot as the one from which the next format takes over.
     pub(super) async fn snapshot_and_mark(&self) -> Result<u64, NotReady> {
         let has_ended = self.progress.has_format_ended(&*self.machine);
         let point = Handover { head: self.machine.head(), version: Version::with_format(self.machine.format()) };
@@ -59,7 +63,8 @@ impl Core {
         Ok(index)
     }
 
-    /// See [`Log::shutdown_with_snapshot`](crate::Log::shutdown_with_snapshot).
+    /// Stops the log, after writing a snapshot for an upgrade if that is possible; see
+    /// [`Log::shutdown_with_snapshot`](crate::Log::shutdown_with_snapshot).
     pub(super) async fn stop_with_snapshot(self: Arc<Self>) {
         self.is_closing.store(true, Ordering::SeqCst);
         let is_running = self.fault.borrow().is_none() && !*self.stopped.borrow();
@@ -72,7 +77,8 @@ impl Core {
         self.stop().await;
     }
 
-    /// Writes a handover point at shutdown, if the cluster format has ended or this node is the only member.
+    /// At shutdown, writes a snapshot from which a build with the next cluster format can take over. Does nothing
+    /// unless an upgrade has ended the current format, or this node is the only member.
     async fn write_last_snapshot(&self) -> io::Result<()> {
         if self.space.is_degraded() {
             return Err(io::ErrorKind::StorageFull.into());

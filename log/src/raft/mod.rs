@@ -53,7 +53,7 @@ pub enum OpenError {
     Version(#[from] VersionError),
     #[error("cannot open the log store")]
     Store(#[source] io::Error),
-    #[error("cannot open the archive")]
+    #[error("cannot open the archive of the event log")]
     Archive(#[source] io::Error),
     #[error("cannot start the log thread")]
     Thread(#[source] io::Error),
@@ -90,7 +90,8 @@ struct Core {
 }
 
 impl RaftLog {
-    /// Opens a node's log on the caller's runtime. The returned inbox receives the links meant for the hub.
+    /// Opens a node's log on the caller's runtime. The log handles Raft's incoming connections from `inbox`, and passes
+    /// the others, which are meant for the hub, to the inbox that it returns.
     ///
     /// # Errors
     /// [`OpenError`]. After a store error, this node must not vote again.
@@ -244,7 +245,8 @@ impl Core {
     }
 }
 
-/// Makes sure that the newest snapshot is one that Raft can start from. Returns whether it has to be imported.
+/// Makes sure that the newest snapshot is one that Raft can start from. Returns `true` if it has the previous cluster
+/// format, and so has to be converted.
 async fn prepare_snapshot(
     files: &Arc<dyn Files>,
     store: &LogStore,
@@ -279,7 +281,8 @@ fn config() -> Result<Config, OpenError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader would otherwise campaign without a pre-vote, even if it was rolled back or superseded.
+        // A restarted leader would otherwise campaign without a pre-vote, even if its disk has lost entries or the
+        // cluster has been upgraded past its build.
         enable_leader_restore: Some(false),
         // The leader sends a rolled-back node its entries again, and `rollback_detector` keeps that node from voting
         // meanwhile.

@@ -15,14 +15,16 @@ use tokio::time::{Instant, sleep};
 
 /// How often replication progress is sampled. Shorter than an election timeout.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the rollback detector's record is saved if it has changed.
+/// How often the record of how many entries each voter has stored is saved, if it has changed. That record serves to
+/// detect a node whose disk has been rolled back.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for one attempt to catch up with a leader.
 const CATCH_UP_TIMEOUT: Duration = round_trips(4);
 /// A member that has been silent for this long is down rather than stalled.
 const SILENCE_MAX: Duration = round_trips(1);
 
-/// On the leader: the end of each member's log, and the last time at which that member was not stalled.
+/// On the leader, detects members that respond but store no new entries. For each member, it holds the length of its
+/// log and the last time at which it was not stalled.
 #[derive(Default)]
 pub struct StallTracker(Mutex<BTreeMap<u64, (u64, Instant)>>);
 
@@ -62,7 +64,8 @@ fn sample(core: &Core) {
     // Only a leader has replication metrics.
     let Some(replication) = &metrics.replication else { return stall_tracker.clear() };
     let committed_count = metrics.local_committed.next_index();
-    // During a change of voters, the first set has the old ones. Every commit and election still needs their majority.
+    // During a change of voters, the first set holds the old voters. Every commit and election still needs a majority
+    // of them.
     if let Some(voters) = metrics.membership_config.membership().get_joint_config().first() {
         let of_voters = replication.iter().filter(|(node, _)| voters.contains(*node));
         core.rollback_detector
@@ -86,7 +89,7 @@ fn sample(core: &Core) {
     *stall_tracker = sampled;
 }
 
-/// Saves the rollback detector's record whenever it has changed. Never returns.
+/// Saves the record of how many entries each voter has stored, whenever it has changed. Never returns.
 pub async fn save(rollback_detector: Arc<RollbackDetector>, files: Arc<dyn Files>, executor: Executor) {
     let mut saved = rollback_detector.record();
     loop {
@@ -97,7 +100,9 @@ pub async fn save(rollback_detector: Arc<RollbackDetector>, files: Arc<dyn Files
             let copy = record.clone();
             match executor.offload("forge-stored-counts", move || copy.save(&*files)).await {
                 Ok(()) => saved = record,
-                Err(error) => tracing::debug!(%error, "failed to save the stored counts; will retry"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to save how many log entries each node has stored; will retry")
+                }
             }
         }
     }

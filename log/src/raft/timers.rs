@@ -1,4 +1,5 @@
-//! Triggers heartbeats and elections. openraft's own timers are fixed, and would also limit the round-trip time.
+//! Triggers heartbeats and elections. openraft's own timers are not used, because they are fixed, and would limit the
+//! round-trip time between nodes.
 
 use crate::apply::{AppliedProgress, Applier};
 use crate::disk_timer::DiskTimer;
@@ -14,7 +15,7 @@ use openraft::errors::Fatal;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
-/// What the timers of one node read and trigger.
+/// The task that triggers one node's heartbeats and elections, with the state that it needs for that.
 pub struct Timers {
     pub raft: Raft<Types, Applier>,
     pub election_timer: SharedTimer,
@@ -68,8 +69,8 @@ impl Timers {
         !self.rollback_detector.is_repairing() && !self.progress.is_superseded() && !self.silence.is_withdrawn()
     }
 
-    /// Sends heartbeats, and [yields](crate::silence) from time to time if no majority responds. Returns once this node
-    /// no longer leads.
+    /// Sends heartbeats. If no majority responds, it [falls silent](crate::silence) from time to time, so that the
+    /// other nodes can elect a new leader. Returns once this node no longer leads.
     async fn lead(&self) -> Result<(), Fatal<Types>> {
         let metrics = self.raft.metrics();
         let mut quorum_check = QuorumCheck::new();

@@ -44,7 +44,7 @@ const APPEND_TIMEOUT: Duration = forge_network::round_trips(4);
 /// Timeout for a vote, which includes the voter's fsync. A vote that arrives late still counts.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(16);
 
-/// Creates one client per peer and purpose.
+/// Creates the clients through which Raft sends messages, one for each peer and kind of message.
 #[derive(Clone)]
 pub struct Network {
     pub transport: Arc<dyn Transport>,
@@ -64,7 +64,7 @@ pub struct PeerClient {
     to: NodeId,
     /// The end of this node's log, for replication. `None` for heartbeats, which are not pipelined.
     ends: Option<watch::Receiver<LogEnds>>,
-    /// Exports the projection. `None` unless this client sends snapshots.
+    /// What is needed to add the state machine's on-disk data to a snapshot. `None` unless this client sends snapshots.
     exporter: Option<(Arc<dyn StateMachine>, Executor)>,
     /// The link from the previous exchange, kept for reuse.
     kept: Option<Link>,
@@ -152,13 +152,16 @@ impl PeerClient {
         }
     }
 
-    /// Asks for a vote or a pre-vote. If the peer has seen this node hold more entries, starts the repair instead.
+    /// Asks a peer for a vote or a pre-vote. If the peer has seen this node hold more entries than it has now, this
+    /// node's disk was rolled back, so it stops taking part in elections until it has caught up.
     async fn request_vote(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<VoteResponse<Types>> {
         match self.request(request, deadline).await? {
             RaftResponse::Vote { vote, granted, last } => Ok(VoteResponse::new(Vote::from(vote), last, granted)),
             RaftResponse::RolledBack { stored } => {
                 self.rollback_detector.check_own_log(self.to, stored);
-                Err(io::Error::other("the peer does not vote for a rolled-back node"))
+                Err(io::Error::other(
+                    "the peer does not vote for a rolled-back node: this node has lost log entries that it once stored",
+                ))
             }
             _ => Err(invalid_data("expected a vote response")),
         }
@@ -174,7 +177,7 @@ impl PeerClient {
         }
     }
 
-    /// Sends a snapshot together with the projection, and returns the peer's vote.
+    /// Sends a snapshot together with the state machine's on-disk data, and returns the peer's current Raft vote.
     pub(super) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -340,7 +343,7 @@ where
             let message = message.ok_or(io::ErrorKind::UnexpectedEof)?;
             let response: Numbered<AppendResponse> = decode_message(&message, "an append response")?;
             if response.number != number {
-                return Err(invalid_data("an append was lost or duplicated"));
+                return Err(invalid_data("a Raft append request was lost or duplicated"));
             }
             response.body.into_result()
         }

@@ -50,7 +50,7 @@ pub struct Server {
     pub archive: Arc<Archive>,
     pub progress: AppliedProgress,
     pub network: Network,
-    /// The queue of [`Server::send_requested_snapshots`].
+    /// The queue of nodes that have asked for a snapshot. [`Server::send_requested_snapshots`] serves it.
     pub snapshot_requests: mpsc::Sender<NodeId>,
     /// A counter that gives each incoming snapshot a unique file name.
     pub receiving: Arc<AtomicU64>,
@@ -65,7 +65,7 @@ impl Server {
                 biased;
                 Some(ended) = links.join_next() => {
                     if let Err(error) = ended {
-                        tracing::warn!(%error, "link handler panicked");
+                        tracing::warn!(%error, "the task that serves a Raft connection from a peer panicked");
                     }
                 }
                 incoming = inbox.recv() => match incoming {
@@ -80,7 +80,7 @@ impl Server {
     fn dispatch_link(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
         if incoming.kind.is_for_hub() {
             if let Err(TrySendError::Full(_)) = hub.try_send(incoming) {
-                tracing::warn!("dropped an incoming link: the hub's queue is full");
+                tracing::warn!("dropped an incoming request from another node: the hub's queue is full");
             }
             return;
         }
@@ -117,11 +117,11 @@ impl Server {
                     Ok(None) => None,
                     Ok(Some((found, request))) if found == previous + 1 => Some((request, (server, receiver, found))),
                     Ok(Some(_)) => {
-                        tracing::debug!("an append was lost or duplicated");
+                        tracing::debug!("a Raft append request was lost or duplicated");
                         None
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "append link failed");
+                        tracing::debug!(%error, "the stream of Raft appends from the leader failed");
                         None
                     }
                 }
@@ -162,7 +162,8 @@ impl Server {
         Ok(Some((number, request)))
     }
 
-    /// Returns whether this node has no state yet, and could not build one from these entries.
+    /// Returns whether this node has no state yet, and cannot build one from these entries because some have an earlier
+    /// cluster format. It then has to ask the leader for a snapshot.
     fn needs_snapshot_for(&self, entries: &[Entry]) -> bool {
         let has_older_format = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(Payload(frame)) => {
@@ -174,7 +175,8 @@ impl Server {
         self.progress.applied.borrow().head.batches == 0 && entries.iter().any(has_older_format)
     }
 
-    /// Sends a snapshot to each node that asks for one. Raft itself only does so in place of purged entries.
+    /// Sends a snapshot to each node that asks for one. Raft itself sends a snapshot only if the entries that a node
+    /// needs have been purged.
     pub async fn send_requested_snapshots(self, mut requests: mpsc::Receiver<NodeId>) {
         while let Some(node) = requests.recv().await {
             if let Err(error) = self.send_snapshot(node).await {
@@ -276,8 +278,9 @@ impl Server {
 
     /// Converts a vote request from its wire form.
     ///
-    /// The frozen message does not name the leader that has asked for a transfer. That is the leader of the term before
-    /// the candidate's, and the transfer overrides only the lease of a node that follows it.
+    /// The message, whose encoding cannot change, does not name the leader that has asked for a leadership transfer. It
+    /// must be the leader of the term before the candidate's. If this node follows that leader, the transfer lets it
+    /// vote although it has heard from that leader recently.
     fn vote_request(&self, encoded: EncodedVoteRequest) -> VoteRequest<Types> {
         let mut request = VoteRequest::<Types>::new(encoded.vote.into(), encoded.last);
         let followed = self.raft.metrics().borrow_watched().vote;

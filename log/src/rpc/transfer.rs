@@ -18,9 +18,9 @@ use std::time::Duration;
 
 /// Timeout for each message that the receiver waits for.
 const MESSAGE_DEADLINE: Duration = Duration::from_secs(30);
-/// The receiver writes this much at a time.
+/// How many bytes of a snapshot the receiver buffers before it writes them to disk.
 const WRITE_BYTES: usize = 4 << 20;
-/// The timeout for installing a snapshot grows by one step's deadline per this many bytes.
+/// For every this many bytes of a snapshot, the sender waits one more `deadline` for the receiver to install it.
 const INSTALL_BYTES_PER_DEADLINE: u64 = 64 << 20;
 
 /// Sends a snapshot and returns the receiver's vote. `deadline` applies to each step, so any size can be sent.

@@ -78,7 +78,8 @@ pub enum RaftRequest {
     },
     /// Requests the Raft index that a linearizable read must wait for.
     ReadIndex,
-    /// Asks the leader for a snapshot, because the log starts with batches from before this cluster format.
+    /// Asks the leader for a snapshot, because its log starts with batches of an earlier cluster format than `format`,
+    /// which the asking node cannot apply.
     Snapshot {
         format: u8,
     },
@@ -92,7 +93,8 @@ pub struct EncodedVoteRequest {
     pub last: Option<LogId>,
     /// Whether the election results from a leadership transfer.
     pub transfer: bool,
-    /// How many committed entries the candidate has seen the receiver hold.
+    /// How many committed entries the candidate knows the receiver to have stored. If the receiver has fewer, its disk
+    /// was rolled back.
     #[serde(rename = "held")]
     pub stored: u64,
 }
@@ -107,9 +109,11 @@ pub enum RaftResponse {
         last: Option<LogId>,
     },
     Transfer(Result<(), TransferRejection>),
-    /// `Err` contains the leader, if known.
+    /// The Raft index that a linearizable read must wait for. If the peer is not the leader, `Err` contains the leader,
+    /// if known.
     ReadIndex(Result<u64, Option<u64>>),
-    /// The candidate was rolled back: it once stored this many committed entries.
+    /// The vote is refused because the candidate's disk was rolled back: it once stored this many committed entries,
+    /// but has fewer now.
     RolledBack {
         #[serde(rename = "held")]
         stored: u64,
@@ -169,7 +173,8 @@ pub enum AppendResponse {
     Failed(String),
 }
 
-/// Encodes an AppendEntries request with its request number and the log lengths that members are known to hold.
+/// Encodes an AppendEntries request with its request number, and with how many entries each voter is known to have
+/// stored.
 pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, stored: StoredCounts) -> Vec<u8> {
     // Each entry is an encoded head and a borrowed payload, so that the payload is copied only once.
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
@@ -193,7 +198,8 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, stored:
     message
 }
 
-/// Decodes an append into its number, its request, and what the leader has seen the members hold.
+/// Decodes an append into its request number, the request, and how many entries the leader knows each voter to have
+/// stored.
 ///
 /// # Errors
 /// If the message is malformed.
@@ -222,7 +228,8 @@ impl From<AppendResult<Types>> for AppendResponse {
     fn from(result: AppendResult<Types>) -> Self {
         match result {
             Ok(matched) => AppendResponse::Matched(matched),
-            // The message is frozen, so the leader gets no hint and finds the matching entry by binary search.
+            // This message's encoding cannot change, so the leader gets no hint and finds the matching entry by binary
+            // search.
             Err(AppendError::Conflict { log_id, hint: _ }) => AppendResponse::Conflict(log_id),
             Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote((&vote).into()),
         }

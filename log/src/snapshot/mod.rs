@@ -64,7 +64,7 @@ impl SnapshotFile {
         SnapshotReader::open(self.bytes()).map_err(|error| self.named(error))
     }
 
-    /// Verifies a snapshot without a projection, and returns its header.
+    /// Verifies a snapshot that has only the state's section, as those on a node's own disk do, and returns its header.
     pub(crate) fn verify(&self) -> io::Result<SnapshotHead> {
         let mut reader = self.open()?;
         let head = reader.header.clone();
@@ -73,7 +73,7 @@ impl SnapshotFile {
         Ok(head)
     }
 
-    /// Writes this snapshot together with the machine's projection.
+    /// Writes this snapshot to `out`, followed by a dump of the state machine's on-disk data, as a peer needs both.
     ///
     /// # Errors
     /// If the snapshot or the projection cannot be read, or `out` cannot be written.
@@ -126,7 +126,8 @@ pub(crate) fn newest_header(files: &Arc<dyn Files>) -> io::Result<Option<Snapsho
     Ok(None)
 }
 
-/// Marks the newest snapshot of a sole member as a handover point. Fails unless it covers the entries before `end`.
+/// Marks the newest snapshot as one from which the next cluster format may take over. This node must be the cluster's
+/// only member. Fails unless the snapshot covers all entries before `end`.
 pub(crate) fn mark_if_complete(files: &Arc<dyn Files>, end: u64) -> io::Result<()> {
     let complete = newest_header(files)?.filter(|header| header.log_id.is_some_and(|id| id.index + 1 >= end));
     let header = complete.ok_or_else(|| io::Error::other("the log has entries after its newest snapshot"))?;
@@ -167,8 +168,8 @@ fn older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<Vec<String>>
     Ok(names)
 }
 
-/// Thins out the snapshots before `keep` to fit the history limits. The survivors are spread across the log, so that
-/// any past state can be replayed from a nearby one.
+/// Deletes snapshots older than `keep` until the rest fit the limits on their number and total size. The remaining ones
+/// are spread across the log, so that any past state can be replayed from a nearby snapshot.
 ///
 /// # Errors
 /// If the snapshots cannot be listed, or one cannot be removed.

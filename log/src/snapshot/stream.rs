@@ -5,7 +5,8 @@
 //! section    data frames of up to 256 KiB, then an end frame: BLAKE3 of the header's frame and the section's data
 //! ```
 //!
-//! The first section is the state. In a snapshot that is sent to another node, a second section holds the projection.
+//! The first section is the in-memory state. In a snapshot that is sent to another node, a second section holds the
+//! state machine's on-disk data (the projection).
 
 use crate::encoding::{check_format, from_bytes, to_bytes};
 use crate::handover::Handover;
@@ -36,7 +37,8 @@ pub(crate) struct SnapshotHead {
     pub log_id: Option<LogId>,
     #[serde(with = "crate::encoding::frozen")]
     pub members: StoredMembership,
-    /// The end of each earlier cluster format, oldest first. Empty if the snapshot belongs to no Raft log.
+    /// The points at which upgrades ended earlier cluster formats, oldest first. Empty if the snapshot belongs to no
+    /// Raft log.
     pub handovers: Vec<Handover>,
 }
 
@@ -63,7 +65,8 @@ pub struct SnapshotWriter<W> {
 }
 
 impl<W: Write> SnapshotWriter<W> {
-    /// Starts a snapshot of the state at `head` that belongs to no Raft log.
+    /// Starts a standalone snapshot of the state at `head`. It has no Raft position or membership, so it belongs to no
+    /// Raft log.
     ///
     /// # Errors
     /// If `out` fails.

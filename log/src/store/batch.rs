@@ -61,7 +61,8 @@ impl Batch {
         self.0 = bytes.expect("steps are serializable");
     }
 
-    /// Adds a record for an entry given as header and payload. Returns the new chain digest.
+    /// Adds a record for a Raft entry, given as header and payload. `before` is the digest that chains the records so
+    /// far, and the result is the digest that includes this one.
     pub fn put(&mut self, index: u64, before: &ChainDigest, entry: (&[u8], &[u8])) -> ChainDigest {
         let (header, payload) = entry;
         let bytes = u32::try_from(record::length(header.len() + payload.len())).expect("record exceeds 4 GiB");

@@ -10,6 +10,8 @@ const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory overhead per entry, excluding its payload.
 const ENTRY_BYTES: usize = 128;
 
+/// The part of the Raft log that is kept in memory: its bounds, the vote and the most recent entries.
+///
 /// Invariant: every entry that has not been flushed to redb is in `cache`.
 #[derive(Default)]
 pub struct LogCache {

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Size of each half of a journal file.
+/// Size of each half of the write-ahead journal's file. One half is filled while the other is flushed to redb.
 pub const HALF_BYTES: usize = 4 << 20;
 /// Size of each half of the journal on a virtual disk. It is small so that simulations wrap around often.
 pub const HALF_BYTES_VIRTUAL: usize = 64 << 10;
@@ -61,12 +61,12 @@ pub fn open_journal(path: &Path) -> io::Result<Arc<dyn StorageBackend>> {
     Ok(Arc::new(FileBackend::new(file)))
 }
 
-/// redb's share of a virtual disk: everything after the journal.
+/// The part of a simulation's virtual disk that redb uses: everything after the journal.
 #[derive(Debug)]
 pub struct AfterJournal(Arc<dyn StorageBackend>);
 
 impl AfterJournal {
-    /// Reserves space for the journal if the disk is new.
+    /// Wraps `disk`, and first reserves space for the journal if the disk is new.
     ///
     /// # Errors
     /// If the disk cannot be measured, extended or synced.

@@ -19,7 +19,8 @@ pub struct PendingBatches {
     pub append: u64,
 }
 
-/// Writes to redb on a thread while the journal's other half fills up, or inline in simulations.
+/// Copies batches from the write-ahead journal to redb. It runs on a thread while the journal's other half fills up, or
+/// inline in simulations.
 pub enum Flusher {
     Thread { requests: mpsc::SyncSender<PendingBatches>, flushed: mpsc::Receiver<io::Result<u64>>, busy: bool },
     Caller,

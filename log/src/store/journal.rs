@@ -73,15 +73,17 @@ impl Journal {
         if let Some(last_journaled) = last_journaled
             && newest(&found) < Some(last_journaled)
         {
-            let text =
-                format!("the journal is stale or belongs to a different store: batch {last_journaled} is missing");
+            let text = format!(
+                "the Raft log's journal is stale or belongs to a different store: batch {last_journaled} is missing"
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         found.retain(|batch| batch.number > last_flushed);
         found.sort_by_key(|batch| batch.number);
         for (wanted, batch) in (last_flushed + 1..).zip(&found) {
             if batch.number != wanted {
-                let text = format!("the journal is corrupt: expected batch {wanted}, found {}", batch.number);
+                let text =
+                    format!("the Raft log's journal is corrupt: expected batch {wanted}, found {}", batch.number);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }

@@ -91,7 +91,7 @@ pub struct LogStore {
     commands: mpsc::Sender<Command>,
 }
 
-/// Exclusive end indices of the written and the committed entries.
+/// How far the Raft log reaches: the index after the last written entry, and the index after the last committed entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogEnds {
     pub written: u64,
@@ -132,8 +132,10 @@ impl LogStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
             Ok(reason) => {
-                let text =
-                    format!("the store is poisoned by an earlier storage error: {}", String::from_utf8_lossy(&reason));
+                let text = format!(
+                    "the log store may have lost data, and is poisoned by an earlier storage error: {}",
+                    String::from_utf8_lossy(&reason)
+                );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
@@ -183,7 +185,7 @@ impl LogStore {
         self.shared.space.clone()
     }
 
-    /// Returns the timer of the write batches.
+    /// Returns the timer that measures how long the store's writes to disk take.
     pub fn write_timer(&self) -> Arc<DiskTimer> {
         self.shared.write_timer.clone()
     }
@@ -193,14 +195,15 @@ impl LogStore {
         self.shared.ends.subscribe()
     }
 
-    /// The exclusive end of the entries that this node has, in its log or in a snapshot.
+    /// Returns the index after the last entry that this node has, in its log or in a snapshot.
     pub fn end(&self) -> u64 {
         let state = self.shared.state();
         state.log.end().max(state.installed.map_or(0, |index| index + 1))
     }
 
-    /// Whether a current leader with `vote` has entry `id` in place of one that this node knows to be committed. Raft
-    /// rules that out unless a majority has lost data.
+    /// Returns whether a leader's entry `id` conflicts with an entry that this node knows to be committed. Always
+    /// `false` if the leader's `vote` is from an earlier term. Raft rules out such a conflict unless a majority has
+    /// lost data.
     pub fn is_contradicted_by(&self, vote: &Vote, id: &LogId) -> bool {
         let state = self.shared.state();
         let is_current = state.log.vote.is_none_or(|own| own.leader_id.term <= vote.leader_id.term);
@@ -228,7 +231,7 @@ impl LogStore {
         self.shared.state().installed = Some(index);
     }
 
-    /// Poisons and stops the store because another part of the log failed.
+    /// Stops the store because another part of the log failed, and marks it as poisoned so that it is never reopened.
     pub fn fail(&self, what: &str) {
         self.shared.fail(what);
     }
@@ -284,7 +287,7 @@ impl Shared {
         }
     }
 
-    /// Reports a fatal error and poisons the store so that it cannot be reopened.
+    /// Reports a fatal error, and writes the poison file that keeps the store from being reopened.
     ///
     /// After an orderly close this does nothing. A task that outlives the store gets errors, but the data is intact.
     fn fail(&self, what: &str) {
@@ -307,7 +310,8 @@ impl Shared {
                 file.finish()
             });
             if let Err(error) = marked {
-                tracing::error!(%error, "failed to write the poison marker");
+                tracing::error!(%error, "failed to write the `poisoned` file that keeps the failed log store from \
+                    being reopened");
             }
         }
     }

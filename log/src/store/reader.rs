@@ -16,7 +16,7 @@ impl LogStore {
     /// Returns up to about 1 MiB of entries from the start of `first..end`, skipping any that were purged.
     ///
     /// # Errors
-    /// On I/O errors or corruption, which also poison the store, and if the store has been closed.
+    /// On I/O errors or corruption, which also mark the store as failed for good, and if the store has been closed.
     pub fn slice(&self, first: u64, end: u64) -> io::Result<Vec<Entry>> {
         let read = catch_panic(|| self.shared.slice(first, end));
         read.inspect_err(|error| self.shared.fail(&format!("cannot read the log: {error}")))

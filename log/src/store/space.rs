@@ -1,7 +1,8 @@
 //! Monitors free disk space so that the log stops accepting batches before the disk fills up.
 //!
-//! A preallocated reserve keeps a full disk from being a dead end, since deleting anything takes a log entry. It is
-//! spent in portions and on demand, because the program that has filled the disk may take whatever is released.
+//! Even deleting data takes a log entry, so a node with a completely full disk could never free space. The log
+//! therefore preallocates a *reserve* file. It releases that space in portions and only on demand, because the program
+//! that has filled the disk may take whatever is released.
 
 use crate::files::{Files, RESERVE_FILE, is_disk_full};
 use std::io;
@@ -16,10 +17,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before retrying a file that did not fit.
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The number of portions of the reserve. The log stops when less than half a portion is free.
+/// The number of portions in which the reserved disk space is released. The log rejects appends while less than half a
+/// portion is free.
 const PORTIONS: u64 = 4;
 
-/// Tracks free disk space and manages the log's preallocated reserve.
+/// Tracks free disk space, and manages the *reserve*: disk space that the log preallocates, and releases when the disk
+/// is full.
 pub struct Space {
     files: Arc<dyn Files>,
     reserve_bytes: u64,
@@ -30,7 +33,8 @@ pub struct Space {
 }
 
 impl Space {
-    /// Allocates the reserve if it fits, and spends some of it if the store could not start otherwise.
+    /// Starts monitoring free disk space. Allocates the reserve file if it fits, or releases part of it if the disk is
+    /// so full that the store could not start.
     pub fn new(files: Arc<dyn Files>, reserve_bytes: u64) -> Space {
         let allocated = files.length(RESERVE_FILE).unwrap_or(0);
         // The reserve is spent in equal portions. Its file's size shows how many an earlier run has left.
@@ -63,7 +67,7 @@ impl Space {
         }
     }
 
-    /// Spends a portion of the reserve if the disk is full, for a write that must not wait.
+    /// If the disk is full, releases a portion of the reserved disk space, for a write that must not wait.
     pub fn make_room(&self) {
         self.balance(true);
     }
@@ -84,9 +88,13 @@ impl Space {
         let may_spend = *left == PORTIONS || (is_urgent && *left > 0);
         if free < portion_bytes / 2 && may_spend {
             *left -= 1;
-            tracing::warn!(free, portions_left = *left, "the disk is full; spending a portion of the reserve");
+            tracing::warn!(
+                free,
+                portions_left = *left,
+                "the disk is full; releasing a portion of the log's emergency reserve of disk space"
+            );
             if let Err(error) = self.files.reserve(*left * portion_bytes) {
-                tracing::warn!(%error, "failed to release the disk reserve");
+                tracing::warn!(%error, "failed to release the log's emergency reserve of disk space");
             }
         } else if *left < PORTIONS && free >= 2 * self.reserve_bytes && self.allocate_reserve() {
             *left = PORTIONS;
@@ -94,14 +102,14 @@ impl Space {
         let is_full = free_bytes() < portion_bytes / 2;
         let has_changed = self.degraded.send_if_modified(|degraded| std::mem::replace(degraded, is_full) != is_full);
         if has_changed && is_full {
-            tracing::warn!(free, "disk space is low; rejecting appends until space is freed");
+            tracing::warn!(free, "disk space is low; rejecting appends to the log until space is freed");
         } else if has_changed {
-            tracing::warn!(free, "disk space recovered; accepting appends again");
+            tracing::warn!(free, "disk space recovered; accepting appends to the log again");
         }
     }
 
-    /// Blocks until a file of `bytes` fits alongside the reserve, then writes it. Failing is not an option, because
-    /// openraft treats a failed snapshot as fatal.
+    /// Blocks until the disk has room for a file of `bytes`, with `reserve_bytes` to spare, and then calls `write`. It
+    /// waits instead of failing, because openraft treats a failed snapshot as fatal.
     ///
     /// # Errors
     /// Any error of `write` except a full disk, after which the write is retried.
@@ -128,7 +136,8 @@ impl Space {
         match self.files.reserve(self.reserve_bytes) {
             Err(error) if is_disk_full(&error) => false,
             Err(error) => {
-                tracing::warn!(%error, "failed to preallocate the disk reserve; continuing without it");
+                tracing::warn!(%error, "failed to preallocate the log's emergency reserve of disk space; continuing \
+                    without it");
                 true
             }
             Ok(()) => true,

@@ -23,13 +23,13 @@ use std::{fs, io};
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const META_VERSION: u8 = 1;
-/// The version of the store's layout, which is frozen and independent of the cluster format.
+/// The version of the store's layout. The layout must not change, even when the cluster format does.
 const STORE_FORMAT: u8 = 18;
 const META_BYTES_MAX: usize = 4096;
 /// Size of redb's page cache. It is small because recent entries are served from [`super::cache`].
 const PAGE_CACHE_BYTES: usize = 8 << 20;
 
-/// A record's ID and the chain digest after it.
+/// A position in the hash chain over the stored Raft entries: an entry's ID, and the chain's digest after that entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ChainEnd {
     #[serde(with = "crate::encoding::frozen")]
@@ -73,15 +73,15 @@ pub struct Recovered {
 /// The database, or `None` once it has been closed.
 pub struct Table(RwLock<Option<Database>>);
 
-/// The tables within a transaction.
+/// The store's two redb tables, opened within one write transaction.
 pub struct Change<'t> {
     log: redb::Table<'t, u64, &'static [u8]>,
     meta: redb::Table<'t, &'static str, &'static [u8]>,
 }
 
 impl Table {
-    /// Opens the store, replays the journal into redb, and verifies every record. Only a virtual disk is initialized
-    /// implicitly.
+    /// Opens the store, replays the journal into redb, and verifies every record. A store in a file must already exist;
+    /// only a simulation's virtual disk is initialized here.
     ///
     /// # Errors
     /// On I/O errors, or if a file is missing, corrupt or belongs to another node.
@@ -153,11 +153,11 @@ impl Table {
         })?;
         let bad = |text: String| Err(io::Error::new(io::ErrorKind::InvalidData, text));
         if owner.node != node {
-            return bad(format!("the store belongs to node {}, not node {node}", owner.node));
+            return bad(format!("the log store belongs to node {}, not node {node}", owner.node));
         }
         if public_key.is_some() && owners_key != public_key {
             return bad(format!(
-                "the store belongs to another node with ID {node}: its key does not match this data directory's key"
+                "the log store belongs to another node with ID {node}: its key does not match this data directory's key"
             ));
         }
         Ok((journal_state, last_journaled_batch))
@@ -192,7 +192,7 @@ impl Table {
                 }
             }
             let journaled: Option<JournalState> = get_meta(&change.meta, "journal")?;
-            let journaled = journaled.ok_or_else(|| io::Error::other("the store has no journal metadata"))?;
+            let journaled = journaled.ok_or_else(|| io::Error::other("the log store has no journal metadata"))?;
             // A batch that bypassed the journal has no number.
             if let Some(written) = batches.iter().rev().find_map(Batch::number) {
                 change.set(WRITTEN, &written)?;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 pub const COMMANDS_MAX: usize = 4096;
 /// Maximum number of commands per batch.
 const BATCH_COMMANDS_MAX: usize = 1024;
-/// A batch is closed by the command that takes its entries past this size.
+/// The writer stops adding commands to a write batch once their entries have reached this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Approximate encoding overhead per command.
 const STEP_BYTES: usize = 256;
@@ -53,7 +53,7 @@ pub enum Command {
         upto: LogId,
         done: Callback,
     },
-    /// Writes nothing, and is done once all earlier commands are.
+    /// Writes nothing. It completes once all earlier commands are durable.
     Barrier {
         done: Callback,
     },
@@ -75,10 +75,12 @@ pub struct Writer {
     shared: Arc<Shared>,
     journal: Journal,
     flusher: Flusher,
-    /// The chain after the last purged record; `tail` is the chain after the last record.
+    /// The position of the records' hash chain after the last purged record. `tail` is the position after the last
+    /// record.
     purged: ChainEnd,
     tail: ChainEnd,
-    /// The chain after each record that may not be in redb yet, with its batch's sequence number.
+    /// For each record that may not be in redb yet, the sequence number of its write batch and the hash chain's
+    /// position after the record.
     unflushed: VecDeque<(u64, ChainEnd)>,
     /// The batches in the journal's current half.
     pending: PendingBatches,
@@ -174,7 +176,7 @@ impl Writer {
         if batch.is_empty() {
             return Ok(None);
         }
-        // The commit index only piggybacks on other writes. A stale one merely slows down the next startup.
+        // The commit index is saved only along with other writes. An outdated value merely slows down the next startup.
         let committed = self.shared.state().log.committed;
         batch.push(&Step::Ends { purged: self.purged, tail: self.tail, committed });
         self.persist(batch, last_append)?;

@@ -1,12 +1,13 @@
 //! Pseudorandom numbers for result checks, seeded from the result so that every node draws the same ones.
 //!
-//! An agent can predict them from its own result, and could search for a wrong result that passes. Spot checks, not
-//! these checks, defend against that.
+//! An agent can predict the numbers from its own result, and could search for a wrong result that passes the checks.
+//! Only spot checks defend against such an agent.
 
 use alloc::vec::Vec;
 use forge_event::Digest;
 
-/// BLAKE3 in counter mode over (result blob, tile, product).
+/// A deterministic random number generator that chooses which parts of a result the hub checks. It is BLAKE3 in counter
+/// mode, seeded with the digest of the result's blob and two indexes.
 #[derive(Clone, Debug)]
 pub struct CheckRng {
     seed: Vec<u8>,
@@ -16,7 +17,8 @@ pub struct CheckRng {
 }
 
 impl CheckRng {
-    /// Returns the stream for one product of a tile.
+    /// Returns the generator for checking the result in `blob`. Different values of `tile` and `product` select
+    /// independent streams.
     pub fn new(blob: &Digest, tile: u64, product: u64) -> CheckRng {
         let seed = [&blob.0[..], &tile.to_le_bytes(), &product.to_le_bytes()].concat();
         CheckRng { seed, block: 0, words: [0; 32], used: 32 }

@@ -16,13 +16,14 @@ use dashu_int::ops::{BitTest, DivRem};
 use dashu_int::{IBig, Sign, UBig};
 use serde::{Deserialize, Serialize};
 
-/// Limbs in a sum: enough for 2046 exponents, a 53-bit significand, 2⁴⁰ terms and a sign.
+/// Number of 32-bit digits (limbs) in an exact sum of doubles: enough for 2046 exponents, a 53-bit significand, 2⁴⁰
+/// terms and a sign.
 pub const SUM_LIMBS: usize = 68;
-/// Limbs in a sum of squares.
+/// Number of 32-bit digits (limbs) in an exact sum of squares or products of doubles.
 pub const SQUARE_LIMBS: usize = 136;
-/// Base-2 exponent of a sum's unit, which is the smallest subnormal.
+/// An exact sum of doubles is stored as an integer multiple of 2 to this power, which is the smallest subnormal double.
 pub const SUM_UNIT: i32 = -1074;
-/// Base-2 exponent of the unit of a sum of squares.
+/// An exact sum of squares or products is stored as an integer multiple of 2 to this power.
 pub const SQUARE_UNIT: i32 = -2148;
 
 /// A sum of doubles.
@@ -30,7 +31,7 @@ pub type Sum = Superaccumulator<SUM_LIMBS>;
 /// A sum of products of two doubles.
 pub type SquareSum = Superaccumulator<SQUARE_LIMBS>;
 
-/// Additions between carry propagations. A limb can absorb 2³¹ of them.
+/// Carries are propagated after this many additions, before a limb can overflow. A limb has room for 2³¹ additions.
 const ADDITIONS_MAX: u32 = 1 << 30;
 
 /// A fixed-point number, `Σ limbs[i] · 2^(32·i)` units. Limbs may exceed 32 bits or be negative until carries are

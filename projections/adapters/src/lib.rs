@@ -1,8 +1,9 @@
-//! The hub's side of each built-in kind of job: spec validation, planning, result checks and reduction. The
-//! [`Registry`] also has the two kinds with tasks, which are in `forge-tasks`.
+//! The hub's side of each built-in kind of job: validating specs, planning stages, checking results and computing the
+//! result document. The [`Registry`] also lists the `command` and `python` kinds, which are implemented in
+//! `forge-tasks`.
 //!
-//! The crate is pure: bytes in, bytes out. The kernels that compute shards are in `forge-kernels`, which the hub does
-//! not depend on.
+//! The crate is pure: it does no I/O of its own. The kernels, which are the code that computes shards on agents, are in
+//! `forge-kernels`, which the hub does not depend on.
 //!
 //! # Examples
 //!

@@ -1,4 +1,4 @@
-//! Turns a kernel's peak memory into the resources that its shards reserve.
+//! Turns the peak memory of a shard's computation into the resources that the shard reserves on an agent.
 
 use forge_contract::adapter::UNRESERVED_BYTES_MAX;
 use forge_event::Resources;

@@ -236,7 +236,7 @@ fn read(file_bytes: u64, read_at: Part<'_>) -> Result<Header, FileFault> {
         _ => return Err(truncated()),
     };
     if text_bytes > HEADER_BYTES_MAX {
-        let detail = format!("the header is {text_bytes} bytes; the limit is {HEADER_BYTES_MAX}");
+        let detail = format!("the .npy header is {text_bytes} bytes; the limit is {HEADER_BYTES_MAX}");
         return Err(FileFault::new(FailureCode::NpyHeaderTooLong, detail, SAVE));
     }
     if file_bytes < text_start + text_bytes {
@@ -255,7 +255,7 @@ fn read(file_bytes: u64, read_at: Part<'_>) -> Result<Header, FileFault> {
     };
     let expected = header.data_start + data_bytes;
     if file_bytes != expected {
-        let detail = format!("the header implies a file of {expected} bytes, but it is {file_bytes} bytes");
+        let detail = format!("the .npy header implies a file of {expected} bytes, but it is {file_bytes} bytes");
         return Err(FileFault::new(FailureCode::NpyLength, detail, "upload the complete file again"));
     }
     Ok(header)

@@ -4,7 +4,8 @@ use alloc::format;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Each row has the variant, its NumPy type string, the Rust type and the byte-order conversions.
+/// Defines the enum `Number` and its methods from a table. Each row has the variant, its NumPy type string, the Rust
+/// type and the byte-order conversions.
 macro_rules! numbers {
     ($($number:ident $descr:literal $type:ty, $from:ident $to:ident;)*) => {
         /// The type of a stored number. `Big` means big-endian, which makes no difference for single bytes.

@@ -13,7 +13,8 @@ use forge_spec::encoding::{decode, encode};
 /// Approximate memory overhead per result.
 pub const ENTRY_BYTES: usize = 48;
 
-/// Results keyed by shard and, for resumed shards, by position.
+/// An accumulator that keeps every shard's result unchanged. A shard that was resumed from a checkpoint has one result
+/// for each of its parts, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShardResults {
     parts: BTreeMap<(ShardIndex, u32), Vec<u8>>,

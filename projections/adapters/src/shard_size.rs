@@ -1,4 +1,4 @@
-//! Chooses the shard size for jobs whose cells all cost about the same.
+//! Chooses the shard size for jobs whose cells (the smallest units of work, such as samples) all cost about the same.
 
 use forge_contract::adapter::PlanHints;
 use forge_event::ShardIndex;
@@ -11,11 +11,11 @@ const SHARD_NS_MIN: u64 = 20_000_000;
 /// Target number of shards per CPU, so that CPUs finish at about the same time.
 const SHARDS_PER_CPU: u64 = 4;
 
-/// Cells split into shards of equal size; the last shard may be smaller.
+/// A division of a stage's cells (its smallest units of work) into shards of equal size. The last shard may be smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EqualShards {
     pub cells: u64,
-    /// At least 1.
+    /// The number of cells in every shard but the last. It is at least 1.
     pub cells_per_shard: u64,
 }
 
@@ -32,7 +32,8 @@ impl EqualShards {
     }
 }
 
-/// Returns the shard size for `cells` cells that take `cell_ns` each: a value in `1..=cells` if `cells` is nonzero.
+/// Returns how many cells (the smallest units of work) to put in each shard, given the total number of cells and the
+/// time that each takes. The value is in `1..=cells` if `cells` is nonzero.
 ///
 /// Unless the client set a size, shards run for about a second and every CPU gets several.
 pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {

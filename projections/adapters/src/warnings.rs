@@ -15,7 +15,8 @@ use forge_spec::results::format::counted;
 struct Kind {
     code: FailureCode,
     text: String,
-    /// The number of occurrences, what they are, and the location of the first. `None` for a one-off warning.
+    /// The number of occurrences, the noun for what is counted (such as "row"), and the location of the first
+    /// occurrence. `None` for a one-off warning.
     count: Option<(u64, &'static str, String)>,
 }
 
@@ -24,7 +25,7 @@ struct Kind {
 pub struct Warnings(Vec<Kind>);
 
 impl Warnings {
-    /// Adds a one-off warning. `code` is the error code under `strict`.
+    /// Adds a one-off warning. `code` is the error code with which it fails a job whose spec sets `strict`.
     pub fn add(&mut self, code: FailureCode, text: impl Into<String>) {
         self.0.push(Kind { code, text: text.into(), count: None });
     }

@@ -1,7 +1,7 @@
 //! The interface between the hub and a kind of job, such as option pricing or video transcoding.
 //!
-//! An adapter splits a job into shards, validates their results and reduces them. Agents do the computing. The built-in
-//! adapters are in the `forge-adapters` crate.
+//! An adapter splits a job into shards, validates their results, and combines (reduces) them to the job's result
+//! document. Agents do the computing. The built-in adapters are in the `forge-adapters` crate.
 
 mod costs;
 mod fault;
@@ -67,17 +67,19 @@ pub struct PlanHints {
     pub cpus: u32,
 }
 
-/// A stage, split into shards.
+/// The plan of one stage of a job: how many shards it has, and the data that defines them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// At least 1, at most 2³² − 1.
+    /// The number of shards in the stage, from 1 to 2³² − 1.
     pub shard_count: u64,
-    /// Opaque to the hub. Together with the spec, it defines each shard.
+    /// The adapter's own encoding of the plan, which is opaque to the rest of the hub. Together with the spec, it
+    /// defines each shard.
     ///
-    /// At most 64 KiB, because it is in the log. A table that grows with the input goes into a blob: the body has its
-    /// digest, [`Adapter::shard_blobs`] lists it, and each shard reads its own rows.
+    /// It may have at most 64 KiB, because it is written to the log. A table that grows with the input therefore goes
+    /// into a blob: the body has the blob's digest, [`Adapter::shard_blobs`] lists the blob, and each shard reads its
+    /// own rows.
     pub body: Vec<u8>,
-    /// Whether this is the last stage, after which the job is reduced.
+    /// Whether this is the job's last stage, after which the hub computes the result document.
     pub last: bool,
 }
 
@@ -101,7 +103,8 @@ pub type Metadata = serde_json::Map<String, serde_json::Value>;
 /// The memory that a method of an [`Adapter`] may use on top of what it has reserved with [`Blobs::reserve`].
 pub const UNRESERVED_BYTES_MAX: u64 = 8 << 20;
 
-/// The part of a spec that makes some work need memory, for the error if it needs too much.
+/// The field of a spec that makes an adapter's work need much memory, and how to need less. Both go into the job's
+/// error if the hub cannot provide that memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MemoryCause {
     /// JSON pointer into the request body, e.g. `/spec/tile`.
@@ -130,17 +133,19 @@ pub trait Blobs {
     /// The first error in `parts`, `blob_quota_exceeded` or `blob_unwritable`.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault>;
 
-    /// Declares that the caller is about to hold up to `bytes` of memory in total. Reservations do not add up: the
+    /// Declares that the caller is about to use up to `bytes` of memory in total. Reservations do not add up: the
     /// largest one applies until the adapter's method returns.
     ///
     /// # Errors
-    /// If the work must stop. The hub then runs it again once that much memory is free, or fails it if it can never
-    /// be, so reserve before doing anything slow.
+    /// If the memory is not available, in which case the work must stop. The hub runs the work again from the start
+    /// once that much memory is free, or fails it if the node can never provide that much. So reserve before doing
+    /// anything slow.
     fn reserve(&self, _bytes: u64, _cause: MemoryCause) -> Result<(), Fault> {
         Ok(())
     }
 
-    /// Checks that the work is still wanted, as all other methods do. A long loop that reads nothing must call this.
+    /// Checks that the hub still wants the work in progress, so that abandoned work stops early. The other methods
+    /// check this too, so only a long loop that reads no blobs has to call it.
     ///
     /// # Errors
     /// If the work must stop.
@@ -148,10 +153,12 @@ pub trait Blobs {
         Ok(())
     }
 
-    /// Makes the job hold blobs of the job `source` as if it had [put](Blobs::put) them, but without a copy.
+    /// Gives the current job a reference to blobs of the job `source`, so that they are not deleted while it needs
+    /// them. The effect is as if the job had [put](Blobs::put) them, but nothing is copied.
     ///
     /// # Errors
-    /// `blob_missing`, `blob_quota_exceeded`, or `blob_unwritable`, which is the default: only the hub's store has jobs.
+    /// `blob_missing`, `blob_quota_exceeded` or `blob_unwritable`. The default implementation always fails with
+    /// `blob_unwritable`, because only the hub's own store knows about jobs.
     fn hold(&self, source: JobId, _digests: &[Digest]) -> Result<(), Fault> {
         Err(Fault::new(FailureCode::BlobUnwritable, alloc::format!("this blob store has no blobs of {source}")))
     }
@@ -159,7 +166,8 @@ pub trait Blobs {
     /// Declares one of the job's blobs an output file. The project keeps it, under this name, if the job succeeds.
     ///
     /// # Errors
-    /// `blob_missing`, or `blob_unwritable`, which is the default: only the hub's store has outputs.
+    /// `blob_missing` or `blob_unwritable`. The default implementation always fails with `blob_unwritable`, because
+    /// only the hub's own store keeps output files.
     fn keep_as(&self, _digest: &Digest, name: &str) -> Result<(), Fault> {
         Err(Fault::new(FailureCode::BlobUnwritable, alloc::format!("this blob store cannot keep the output `{name}`")))
     }
@@ -198,10 +206,11 @@ impl Blobs for NoBlobs {
     }
 }
 
-/// A job whose stages so far are all complete, from which the next stage is planned or the result is reduced.
+/// A job's spec and the stages that it has completed. From these, an adapter plans the next stage or computes the
+/// result document.
 #[derive(Clone, Copy, Debug)]
 pub struct JobProgress<'a> {
-    /// A [`CheckedSpec::spec`] from the same adapter version.
+    /// The job's validated spec ([`CheckedSpec::spec`]), as produced by the same version of the adapter.
     pub spec: &'a [u8],
     pub stages: &'a [FinishedStage<'a>],
 }
@@ -213,31 +222,34 @@ impl<'a> JobProgress<'a> {
     }
 }
 
-/// A stage whose results have all been folded into its accumulator.
+/// A completed stage of a job: its plan, and the accumulator into which all of its shards' results have been merged.
 #[derive(Clone, Copy, Debug)]
 pub struct FinishedStage<'a> {
-    /// [`Plan::body`].
+    /// The encoded plan of the stage; see [`Plan::body`].
     pub plan: &'a [u8],
     pub shard_count: u64,
     pub accumulator: &'a dyn Accumulator,
 }
 
-/// The default [`Adapter::advice`].
+/// The advice that users get about a failed job if its adapter has nothing more specific; see [`Adapter::advice`].
 pub const DEFAULT_ADVICE: &str = "correct the spec or its input files; an unchanged retry is likely to fail again";
 
-/// The execution model of a kind of job, with the part of its adapter that only this model has.
+/// Whether a kind of job runs built-in code or the client's own. Each variant holds the part of the adapter that only
+/// such a kind has.
 #[derive(Clone, Copy, Debug)]
 pub enum ExecutionModel<'a> {
-    /// The shards run our own code, and the reducer combines their results into one.
+    /// The shards run code that is built into the agents, and the reducer combines their results into one result
+    /// document.
     BuiltIn(&'a dyn Reducer),
-    /// Each shard is a task that runs the client's code, and its result becomes a row of a table.
+    /// Each shard is a task that runs the client's code. Results are not combined: the hub keeps a record of each
+    /// task's outcome.
     Tasks(&'a dyn TaskAdapter),
 }
 
 /// The hub's side of one kind of job.
 ///
 /// Every replica and every replay calls these methods and must get the same answers. Any change to the plans, the
-/// checks, the results or the advice therefore needs a new [`Adapter::version`].
+/// checks or the results therefore needs a new [`Adapter::version`].
 pub trait Adapter: Sync + Send + Debug {
     /// Returns the name of the kind, as clients write it.
     fn kind(&self) -> &'static str;
@@ -259,12 +271,13 @@ pub trait Adapter: Sync + Send + Debug {
         Ok(())
     }
 
-    /// Returns the input that lists further inputs, if the spec has one.
+    /// Returns the spec's manifest, if it has one. A manifest is an input blob that lists further input blobs.
     fn manifest(&self, _spec: &[u8]) -> Option<Digest> {
         None
     }
 
-    /// Returns the blobs that a [manifest](Adapter::manifest) lists. The job holds them, so that they are not deleted.
+    /// Returns the blobs that a [manifest](Adapter::manifest) lists. The job keeps a reference to them, so that they
+    /// are not deleted.
     ///
     /// # Errors
     /// The job fails with this fault.
@@ -298,22 +311,26 @@ pub trait Adapter: Sync + Send + Debug {
 
     /// Describes a job for users, given its spec and the plans of its stages so far.
     ///
-    /// A finished job may be from an earlier version, whose spec and plans this must accept too. The key `warnings`
-    /// lists drawbacks of the plan, which a result document cannot mention because it does not depend on the plan.
+    /// A finished job may be from an earlier version of the adapter, so this method must accept the specs and plans of
+    /// earlier versions too. The key `warnings` lists drawbacks of the plan. They cannot go into the result document,
+    /// which must not depend on the plan.
     fn metadata(&self, _spec: &[u8], _plans: &[&[u8]]) -> Metadata {
         Metadata::new()
     }
 
-    /// Returns the input for the agent's executor. Here and below, `shard` counts from 0 within its stage.
+    /// Returns the bytes that tell an agent what to compute for a shard. In this and the following methods, `shard`
+    /// counts from 0 within its stage.
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8>;
 
-    /// Returns whether a failure with this code is the input's fault, so that it would recur on every agent. The job
-    /// fails after the second such attempt. A task fails alone instead, once other agents have failed it too.
+    /// Returns whether a failure with this code is caused by the job's input, so that it would recur on every agent. A
+    /// built-in job fails after the second such attempt at a shard. In a job with tasks, only the task fails, once it
+    /// has failed on other agents too.
     fn is_permanent(&self, _code: FailureCode) -> bool {
         false
     }
 
-    /// Says how to fix a permanent error or a [`Fault`], in words that suit every client. The log does not record it.
+    /// Returns advice on how to fix a job that failed with this code, whether the code comes from an agent or from a
+    /// [`Fault`]. The advice must suit every client, and is not recorded in the log.
     fn advice(&self, _code: FailureCode) -> &'static str {
         DEFAULT_ADVICE
     }
@@ -323,10 +340,11 @@ pub trait Adapter: Sync + Send + Debug {
         ExecutionPolicy::PURE
     }
 
-    /// Returns what becomes of the shards' results.
+    /// Returns whether the kind's results are combined into one document or kept per task, along with the part of the
+    /// adapter that does so.
     fn model(&self) -> ExecutionModel<'_>;
 
-    /// Returns the reducer if the [model](Adapter::model) has one.
+    /// Returns the part of the adapter that combines the shards' results, or `None` for a kind whose shards are tasks.
     fn reducer(&self) -> Option<&dyn Reducer> {
         match self.model() {
             ExecutionModel::BuiltIn(reducer) => Some(reducer),
@@ -334,7 +352,8 @@ pub trait Adapter: Sync + Send + Debug {
         }
     }
 
-    /// Returns the task adapter if the [model](Adapter::model) has one.
+    /// Returns the part of the adapter that handles tasks, or `None` for a built-in kind, whose shards do not run the
+    /// client's code.
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
         match self.model() {
             ExecutionModel::BuiltIn(_) => None,

@@ -1,4 +1,4 @@
-//! Commands, which are requests to the leader's sequencer, and their responses.
+//! Commands, which are requests to the leader to change the state, and their responses.
 
 use crate::rejection::Rejection;
 use alloc::boxed::Box;
@@ -26,7 +26,7 @@ pub struct Delivery {
 /// A request to change the state. Nodes send commands to the leader, which turns them into facts or rejects them.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// A fact that needs nothing filled in.
+    /// Records a fact as it is given, because the leader has nothing to add to it.
     Fact(Fact),
     /// An agent redeems its enrolment token. Becomes `agent.enrolled`.
     Enrol { token: Digest, public_key: [u8; 32] },
@@ -34,7 +34,8 @@ pub enum Command {
     ///
     /// `token` is the digest of its invite, or `None` if the sender has checked that the node has the cluster's secret.
     AdmitNode { token: Option<Digest>, addresses: Addresses, public_key: [u8; 32] },
-    /// An agent connected to a node. Becomes `agent.joined` with the next epoch.
+    /// An agent connected to a node. Becomes `agent.joined` with the agent's next epoch, which is the number of its
+    /// connection.
     Join {
         agent: AgentId,
         node: NodeId,
@@ -44,27 +45,31 @@ pub enum Command {
         held: Vec<LeaseId>,
         process: Option<ProcessId>,
     },
-    /// Results from one session. The leader orders, numbers and groups them when it closes the batch.
+    /// Results that an agent has sent over one connection. The leader orders, numbers and groups them when it closes
+    /// the event batch.
     ///
-    /// None of them is in the agent's chain at or before position `after`. That lets the leader ignore a copy of the
-    /// command that arrives once they have been signed, when it no longer remembers them.
+    /// Each of an agent's results has a position in a hash chain that the agent signs, and all of these results come
+    /// after position `after`. With that, the leader can ignore a late duplicate of the command that arrives when the
+    /// results have been signed and it no longer remembers them.
     Deliver { agent: AgentId, epoch: Epoch, after: u64, deliveries: Vec<Delivery> },
     /// An agent failed to compute a shard. Becomes `attempt.logged` and `shard.reported_failed`.
     ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, never_started: bool, log: String },
     /// Records nothing, and is answered once all commands that the leader received before it have been committed.
     Flush,
-    /// A `job.submitted` fact, and the job's plan. The response is the fact's, whether or not the plan is admitted.
+    /// Submits a job together with its plan, given the `job.submitted` fact. The response is that to the submission,
+    /// whether or not the plan is accepted.
     SubmitPlanned(Fact, Box<EarlyPlan>),
 }
 
-/// The plan of a job with tasks, made before the job has an ID.
+/// The plan of a job with tasks that was made during submission, before the job has an ID, so that the job and its plan
+/// can be committed together.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EarlyPlan {
     /// The blobs that the job's manifest refers to.
     pub inputs: Vec<Digest>,
     /// The blobs that planning has written.
     pub blobs: Vec<BlobRecorded>,
-    /// At least 1.
+    /// The number of tasks in the plan. At least 1.
     pub task_count: u32,
     pub body: Vec<u8>,
 }
@@ -88,20 +93,21 @@ impl EarlyPlan {
 /// The response to a command whose batch has been committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Committed {
-    /// The index of the fact or, for results, of the last one.
+    /// The index in the log of the fact that the command became. If a delivery of results became several facts, the
+    /// index of the last.
     pub index: EventIndex,
     /// The log time of the batch.
     pub at: Timestamp,
     /// Whether this is the response to an earlier request with the same idempotency key.
     pub replayed: bool,
-    /// For [`Command::Deliver`]: one for each delivery, in order.
+    /// For [`Command::Deliver`], how each delivered result was recorded, in order. Empty for other commands.
     pub recorded: Vec<RecordedResult>,
 }
 
 /// Why a command was not committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CommandError {
-    /// The state does not admit the command; nothing was applied.
+    /// The command is not valid in the current state; nothing was applied.
     Rejected(Rejection),
     /// No leader is known; nothing was applied.
     NoLeader,

@@ -1,8 +1,8 @@
-//! Limits that both the rules and the validation of requests enforce.
+//! Limits that are enforced in two places: when a request is validated, and again by the hub's state machine.
 
 use forge_event::limits::NAME_BYTES_MAX;
 
-/// The shortest and the longest retention period.
+/// The allowed range of the retention period, after which finished jobs are deleted, in milliseconds.
 pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
 
 /// Maximum number of providers that have to agree in `quorum` mode.

@@ -1,4 +1,5 @@
-//! The message of each failure. The rules must not import this module, so rewording one changes no decision or digest.
+//! The message that users see for each failure. The hub's decision logic must not import this module, so that rewording
+//! a message changes no decision or digest.
 //!
 //! A message says what happened. What to do about it is in `forge_api::remedy`.
 
@@ -12,7 +13,7 @@ use forge_event::{
     FailureCode, JobId, RequeueReason, Resources, TaskChange, gpu,
 };
 
-/// Maximum number of tasks that a line names.
+/// Maximum number of task numbers that one message lists. Any further tasks are only counted.
 const NAMED_MAX: usize = 4;
 const CRASHED: &str = "crashed its agent, and did so again when it was retried alone";
 
@@ -28,11 +29,13 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::AccumulatorQuota { bytes, quota, others, .. } => {
             let why = match others {
                 Some(others) => {
-                    format!("but other jobs have reserved {others} of the {quota} bytes of the project")
+                    format!("but other jobs have reserved {others} of the {quota} bytes in the project's quota")
                 }
                 None => format!("which exceeds the quota of the project ({quota} bytes)"),
             };
-            format!("the job needs up to {bytes} bytes of accumulator memory, {why}")
+            format!(
+                "the job needs up to {bytes} bytes of accumulator memory (for merging its results on the hub), {why}"
+            )
         }
         Failure::Effect(effect, failure) => of_effect(*effect, failure),
         Failure::Permanent { shard, attempts, last } if last.code == FailureCode::HubMemoryExceeded => {
@@ -58,11 +61,12 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
         Failure::NotReproducible(task) => {
             format!(
-                "the program is not reproducible: the copies of every task checked so far differ, such as task {task}"
+                "the program is not reproducible: every task checked so far gave different results on different \
+                 agents, such as task {task}"
             )
         }
         Failure::Internal(fault) => format!("internal error: the job triggered a bug in the hub (event {fault})"),
-        Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
+        Failure::TooManyRecalls => "the job's shards were rerun too often because agents returned wrong results".into(),
 
         Failure::TaskTooLarge(task, needs) => {
             format!("task {task} needs {}, which no agent has", describe(*needs))
@@ -84,28 +88,30 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
 fn of_credits(expense: Expense, cost: Credits, limit: CreditLimit) -> String {
     let why = match limit {
         CreditLimit::Job { max, spent: Credits(0) } => format!("limits.max_credits is {max}"),
-        CreditLimit::Job { max, spent } => format!("limits.max_credits is {max} and {spent} are spent"),
+        CreditLimit::Job { max, spent } => format!("limits.max_credits is {max} and {spent} credits are already spent"),
         CreditLimit::Balance { available, reserved } => {
             format!("the project has only {available} available ({reserved} reserved)")
         }
         CreditLimit::Daily(limit) => format!("the project is limited to {limit} per day"),
         CreditLimit::Today(left) => format!("the project may spend only {left} more today (UTC)"),
-        CreditLimit::Quota { max, reserved } => format!("the project's quota is {max} and {reserved} are reserved"),
+        CreditLimit::Quota { max, reserved } => {
+            format!("the project's quota is {max} and {reserved} credits are already reserved")
+        }
     };
     match expense {
         Expense::Job => format!("the job may cost up to {cost} credits, but {why}"),
         Expense::NextStage => format!("the job's next stage may cost up to {cost} credits, but {why}"),
         Expense::PlannedStages => format!("the stages planned so far may cost up to {cost} credits, but {why}"),
-        Expense::Task => format!("its next task needs {cost} credits to start, but {why}"),
+        Expense::Task => format!("the job's next task needs {cost} credits to start, but {why}"),
     }
 }
 
-/// Says why work on the hub failed.
+/// Says why the hub's own work on a job failed, such as planning it or computing its result.
 pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
     use EffectFailure::*;
     let work = match effect {
         EffectId::Plan { .. } => "planning",
-        EffectId::Reduce { .. } => "reduction",
+        EffectId::Reduce { .. } => "computing the job's result",
         EffectId::Check { .. } => "checking a result",
         EffectId::List { .. } => "listing the input files",
     };
@@ -119,22 +125,27 @@ pub fn of_effect(effect: EffectId, failure: &EffectFailure) -> String {
         TimedOut(limit) => format!("{work} timed out after {} s", limit.0 / 1000),
         Panicked => format!("{work} failed with an internal error in the hub, possibly triggered by the job's input"),
         Crashed => format!("{work} was running each time that a node died; the job's input may crash the hub"),
-        Overloaded => format!("{work} could not start, because too much of the project's work was waiting"),
+        Overloaded => {
+            format!("{work} could not start, because too much of the project's work was already queued on the hub")
+        }
         JobUnreadable => format!("{work} failed, because the node cannot read the job"),
         DependencyDeleted(id) => format!("dependency {id} was deleted as this job was submitted"),
         TooManyInputs { dependency, limit } => {
-            format!("with those of {dependency}, the dependencies have more than {limit} output files")
+            format!(
+                "including those of {dependency}, the job's dependencies have more than {limit} output files, which is \
+                 the limit"
+            )
         }
-        ShardCount(count) => format!("the plan has {count} shards; a job must have between 1 and 2^32 - 1"),
+        ShardCount(count) => format!("the job's plan has {count} shards; a job must have between 1 and 2^32 - 1"),
         WrongOutput(_) => "the output failed its final check, and no other agent could correct it".into(),
-        PlanBytes(bytes) => format!("the plan is {bytes} bytes, exceeding the limit of {INLINE_BYTES_MAX}"),
+        PlanBytes(bytes) => format!("the job's plan is {bytes} bytes, exceeding the limit of {INLINE_BYTES_MAX}"),
     }
 }
 
-/// Says why a task was abandoned.
+/// Says why the hub gave up on a task that has no valid result.
 pub fn of_task(abandonment: &Abandonment) -> String {
     match abandonment {
-        Abandonment::Reported(reported) if reported.text.trim().is_empty() => "the agent could not run it".into(),
+        Abandonment::Reported(reported) if reported.text.trim().is_empty() => "the agent could not run the task".into(),
         Abandonment::Reported(reported) => quote("", reported),
         Abandonment::Lost { attempt, reason: RequeueReason::Revoked } => {
             format!("one agent after another vanished while running it, the last during attempt {attempt}")
@@ -146,11 +157,14 @@ pub fn of_task(abandonment: &Abandonment) -> String {
                 None if *reason == RequeueReason::Revoked => "The agent restarted, or did not return in time.".into(),
                 None => reason.ending().meaning.into(),
             };
-            format!("it may have started, and a task that runs in place is not repeated. {ending}")
+            format!(
+                "the task may have started, and a task that runs in place (in the user's own folder) is not repeated. \
+                 {ending}"
+            )
         }
-        Abandonment::Crashed => format!("it {CRASHED}"),
-        Abandonment::Disputed => "it is not reproducible: its copies differ".into(),
-        Abandonment::Unconfirmed => "its result had to be confirmed, but no other machine could run it".into(),
+        Abandonment::Crashed => format!("the task {CRASHED}"),
+        Abandonment::Disputed => "the task is not reproducible: it gave different results on different agents".into(),
+        Abandonment::Unconfirmed => "the task's result had to be confirmed, but no other machine could run it".into(),
     }
 }
 
@@ -194,7 +208,7 @@ pub fn of_changed_tasks(changed: &ChangedTasks) -> String {
     )
 }
 
-/// Says why some tasks could not be reused.
+/// Says why some tasks have to run again instead of reusing the results of an earlier job.
 pub fn of_change(changed: &ChangedTasks) -> String {
     String::from(match changed.change {
         TaskChange::New => "no earlier task has these parameters",
@@ -211,8 +225,13 @@ pub fn of_change(changed: &ChangedTasks) -> String {
         TaskChange::Unknown => {
             "the earlier job's variables are private to another API key, or it retried a job that has been deleted"
         }
-        TaskChange::Scattered => "the reused tasks already form too many ranges, or come from too many jobs",
-        TaskChange::Marked => "a machine behind the earlier result has since been outvoted or found dishonest",
-        TaskChange::Unverified => "the earlier job was not verified as strictly",
+        TaskChange::Scattered => {
+            "this job has reached the limit on reused results (too many separate ranges of tasks, or too many source \
+             jobs)"
+        }
+        TaskChange::Marked => {
+            "the earlier result depends on a machine that has since been outvoted by other machines or found dishonest"
+        }
+        TaskChange::Unverified => "the earlier job was not verified as strictly as this job",
     })
 }

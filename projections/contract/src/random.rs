@@ -9,7 +9,7 @@ pub fn split_mix(seed: u64, index: u64) -> u64 {
     mix(mix(mix(state, 30, 0xbf58_476d_1ce4_e5b9), 27, 0x94d0_49bb_1331_11eb), 31, 1)
 }
 
-/// The stream of a seed.
+/// A deterministic random number generator. It is created from a seed, and the field holds its current state.
 pub struct Random(pub u64);
 
 impl Random {

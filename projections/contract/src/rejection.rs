@@ -37,11 +37,12 @@ pub enum Rejection {
     /// The object's state does not allow the request.
     #[error("cannot {asked}: {reason}")]
     InvalidTransition { asked: String, reason: String },
-    /// An addition to an open job does not start with the job's next task.
+    /// A request to add tasks to an open job says that they start at task `first`, but the job's next task number is
+    /// `next`.
     #[error("cannot add tasks: the job's next task is {next}, not {first}")]
     NotNextTask { first: u32, next: u64 },
     /// The idempotency key was used for a different request.
-    #[error("this Idempotency-Key was used for a different request (at index {first}); use a new key")]
+    #[error("this Idempotency-Key was used for a different request (at index {first} of the log); use a new key")]
     IdempotencyKeyReuse { first: EventIndex },
     /// A request with the same idempotency key is in progress.
     #[error("a request with this Idempotency-Key is still in progress; retry shortly")]
@@ -49,7 +50,7 @@ pub enum Rejection {
     /// The user or the project has too many unexpired idempotency keys.
     #[error("the user or the project has used too many idempotency keys; each expires after 24 hours")]
     IdempotencyFull,
-    /// No agent meets the job's requirements, or has the consent to run it.
+    /// No agent meets the job's requirements and is allowed to run it, both by the agent's owner and by the project.
     #[error("{detail}")]
     Unschedulable { detail: String, remedies: Vec<Remedy> },
     /// The project has insufficient credits or quota.
@@ -64,34 +65,36 @@ pub enum Rejection {
     /// The API key is revoked, expired or unknown.
     #[error("API key {0} is revoked, expired or unknown")]
     KeyNotLive(KeyId),
-    /// The token has been used as often as it allows.
+    /// An agent's enrolment token, or a node's join token, has been used as often as it allows.
     #[error("the token has already been used; request a new one")]
     EnrolmentSpent,
-    /// The token is expired, revoked or unknown.
+    /// An agent's enrolment token, or a node's join token, is expired, revoked or unknown.
     #[error("the token is expired, revoked or unknown; request a new one")]
     TokenUnknown,
-    /// The session's epoch is not the current one.
-    #[error("the session is stale; agent {agent} is at epoch {current}")]
+    /// The request comes from a connection of the agent that is not its current one. Connections are numbered by epoch.
+    #[error("the session is stale: it is not the current connection of agent {agent}, which is at epoch {current}")]
     StaleEpoch { agent: AgentId, current: Epoch },
     /// The agent is not enrolled, or has been removed.
     #[error("the agent is not enrolled or has been removed")]
     AgentUnknown,
-    /// The agent has too many unsigned results.
+    /// The agent has delivered too many results that it has not signed yet.
     #[error("more than {limit} results are unsigned; sign them before sending more")]
     TooManyUnsigned { limit: u64 },
-    /// The signed hash is not part of the agent's chain of results.
-    #[error("the signature at position {position} does not match the agent's chain of results")]
+    /// The hash that the agent signed does not match the hub's hash chain over the results that the agent has
+    /// delivered.
+    #[error("the signature at position {position} does not match the hub's record of the agent's chain of results")]
     BadSignature { position: u64 },
-    /// The effect has been restarted or completed, or its job has finished.
-    #[error("effect {0} is not current")]
+    /// The request reports on background work of the hub, such as planning a job, that is obsolete: the work has been
+    /// restarted or completed, or its job has finished.
+    #[error("effect {0} is not current: that background work has been restarted or completed, or its job has finished")]
     EffectNotCurrent(EffectId),
     /// The hub's disk is almost full, and the remaining space is reserved for deletions.
     #[error("the hub's disk is full; see `forge blob list --by-job`, and delete jobs or free other space")]
     DiskFull,
-    /// A declared cluster has been founded, but some of its nodes do not vote yet.
+    /// The cluster was founded with a fixed list of nodes, and some of those nodes are not voting members yet.
     #[error("the cluster is still forming, and accepts work once all of its nodes have joined; try again")]
     Forming,
-    /// The change would lose the quorum.
+    /// The change to the cluster's nodes would leave it without a quorum.
     #[error("{detail}")]
     QuorumAtRisk { detail: String },
     /// A fact that the hub itself produced is inconsistent with the state.
@@ -102,11 +105,13 @@ pub enum Rejection {
     TooManyJobs { detail: String },
 }
 
-/// The outcome of checking a fact.
+/// The outcome of checking whether a fact may be added to the log: `Ok` if so, and otherwise the reason for rejecting
+/// it.
 pub type Admitted = Result<(), Rejection>;
 
 impl Rejection {
-    /// Explains why a key lacks a permission altogether.
+    /// Returns the rejection for an API key that lacks `permission`, with the reason: the wrong type of key, a missing
+    /// scope or a missing role.
     pub fn forbidden(credential: Credential<'_>, permission: Permission) -> Rejection {
         let scopes: Vec<String> = permission.scopes().map(|scope| alloc::format!("`{scope}`")).collect();
         let reason = match credential {
@@ -154,7 +159,7 @@ impl Rejection {
     }
 }
 
-/// Checks one condition of admission.
+/// Checks one of the conditions that a request must meet to be accepted.
 ///
 /// # Errors
 /// The value of `rejection`, unless the condition `holds`.

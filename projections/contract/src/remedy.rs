@@ -1,4 +1,5 @@
-//! What would let a waiting or rejected job run. `forge_api::remedy` puts it in each reader's terms.
+//! The steps that would let a waiting or rejected job run. `forge_api::remedy` turns each into a text, a CLI command
+//! and Python code.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -13,9 +14,11 @@ pub enum Remedy {
     WaitFor(JobId),
     Resume(JobId),
     Rerun(JobId),
-    /// Run this recalled job again, and then the jobs that have read its results.
+    /// Run this job again, because some of its results have been called into doubt, and then run the jobs that have
+    /// read those results.
     RerunInput(JobId),
-    /// Run this dependency again, and depend on the new job, with this folder.
+    /// Run this dependency again, and depend on the new job instead. The string is the folder in which the dependency's
+    /// outputs appear.
     ReplaceDependency(JobId, Option<String>),
     FindJob,
     UploadBlob,
@@ -31,22 +34,23 @@ pub enum Remedy {
     RaiseShardQuota(String, u64),
     RaiseBlobBytes(String, u64),
     RaiseBlobCount(String, u64),
-    /// Free some of the project's blob quota.
+    /// Delete finished jobs, to free some of the project's blob quota.
     DeleteJobs,
-    /// Make this change to the job's requirements, so that this many more agents meet them.
+    /// Relax the job's requirements as the text describes. The number is how many more agents would then meet them.
     Relax(String, u64),
-    /// Connect an agent that passes the named scheduling filter. The other fields are the job kind or the requirements
-    /// that the agent must offer.
+    /// Connect an agent that can run the job. The fields are the name of the scheduling check that the existing agents
+    /// fail, and the job kind or the requirements that the new agent must offer.
     AddAgent(String, Option<String>, Box<Requirements>),
-    /// Upgrade an agent, so that it knows this adapter version or task option.
+    /// Upgrade an agent, so that it supports the named feature: a version of a job kind, or an option of tasks.
     UpgradeAgent(String),
     InviteAgent,
     ReleaseAgent,
-    /// Let an outvoted agent have the unchecked work of the named project again.
+    /// Let an agent run the named project's unverified jobs again. It was restricted because other machines disagreed
+    /// with its result.
     ClearAgent(String, Option<AgentId>),
     Undrain(AgentId),
-    /// Start an agent that accepts commands from the named project. All remedies for consent identify projects and
-    /// providers by name.
+    /// Start an agent that accepts commands from the named project. This variant and the other ones about permission to
+    /// run identify projects and providers by name, not by ID.
     AllowCommands(String),
     /// Start an agent that accepts commands from the named project, and gives them network access.
     AllowNetwork(String),
@@ -59,12 +63,15 @@ pub enum Remedy {
     SaveCheckpoints,
     /// Let the hub stop the tasks of people who are above their fair share.
     EnablePreemption,
-    /// Run a pool whose machines meet the job's requirements.
+    /// Run a pool (a source of on-demand machines, such as a Slurm partition) whose machines meet the job's
+    /// requirements.
     AdaptPool,
-    /// Run a job in a copy of its folder, instead of in place.
+    /// Run the job in a copy of its folder, instead of in place (directly in the user's folder on a shared disk).
     RunInCopy,
-    /// Start an agent or a pool for one's own jobs in place.
+    /// Start an agent or a pool of the user's own, which can run that user's jobs in place (directly in their folder on
+    /// a shared disk).
     StartOwnAgent,
-    /// Let the named provider's agents have one's environment.
+    /// Trust the named provider with the user's environment variables, so that its agents may run the user's jobs in
+    /// place.
     TrustProvider(String),
 }

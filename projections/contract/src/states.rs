@@ -49,7 +49,7 @@ named! {
         Offline = "offline",
         /// The agent cannot connect, because its release is too old or too new.
         Incompatible = "incompatible",
-        /// Its provider has given it up, and it cannot connect again.
+        /// The agent's provider has retired it, and it cannot connect again.
         Retired = "retired",
         ..
     }
@@ -67,12 +67,13 @@ named! {
 }
 
 named! {
-    /// Whether a pool starts machines.
+    /// The state of a pool, which is a source of on-demand machines for agents, such as a Slurm partition.
     pub enum PoolState {
         Active = "active",
-        /// The engine has reported an error, or the last start has failed. The pool keeps trying.
+        /// The system that supplies the pool's machines, such as Slurm, has reported an error, or the last machine has
+        /// failed to start. The pool keeps trying.
         Failing = "failing",
-        /// The process that runs the pool has not polled for five minutes.
+        /// The process that runs the pool has not contacted the hub for five minutes.
         Offline = "offline",
         /// The process that runs the pool was stopped.
         Stopped = "stopped",
@@ -89,11 +90,12 @@ named! {
         WaitingForDependencies = "waiting_for_dependencies",
         /// The project cannot currently pay for the job.
         WaitingForCredits = "waiting_for_credits",
-        /// The shard is backing off after a failed attempt.
+        /// The shard is waiting out a delay before it is retried after a failed attempt.
         BackingOff = "backing_off",
-        /// The agents with room are ruled out, for example by earlier failures, or provisional failures hold it up.
+        /// The agents with free capacity are ruled out, for example because the shard has already failed on them. Or a
+        /// failed task is waiting to be rerun, to find out whether the task or its agent was at fault.
         AvoidingAgents = "avoiding_agents",
-        /// No connected agent can take the shard, but a pool can start a machine for it.
+        /// No connected agent can take the shard, but a pool of on-demand machines can start one for it.
         WaitingForMachines = "waiting_for_machines",
         /// No agent has enrolled yet.
         NoAgents = "no_agents",
@@ -103,7 +105,8 @@ named! {
         AllAgentsLost = "all_agents_lost",
         /// All agents that meet the requirements are draining.
         AllAgentsDraining = "all_agents_draining",
-        /// The task has outlasted an agent's time limit without a checkpoint, and no agent stays long enough for it.
+        /// The task was still running when its agent reached its time limit, and it saved no checkpoint. It is waiting
+        /// for an agent that will stay available long enough.
         OutlastsAgents = "outlasts_agents",
         /// Agents are unpacking the job's image or installing its packages.
         BuildingSoftware = "building_software",
@@ -111,13 +114,14 @@ named! {
         AgentShortage = "agent_shortage",
         /// All agents that meet the requirements are busy.
         NoFreeCpu = "no_free_cpu",
-        /// Agents have room, but the hub waits for the many tasks that it has just assigned to start.
+        /// Agents have free capacity, but the hub waits for the many tasks that it has just assigned to start before it
+        /// assigns more.
         TasksStarting = "tasks_starting",
         /// The project has reached its quota of running shards.
         ProjectLimit = "project_limit",
         /// The job is running as many tasks or shards as its `max_concurrency` allows.
         ConcurrencyLimit = "concurrency_limit",
-        /// The job is open, and all of its tasks so far have finished.
+        /// The job is open, so more tasks can be added to it, and all of its tasks so far have finished.
         AwaitingTasks = "awaiting_tasks",
         /// Other projects are ahead in the queue.
         BehindOtherProjects = "behind_other_projects",
@@ -125,17 +129,18 @@ named! {
         BehindOtherJobs = "behind_other_jobs",
         /// The hub's disk is full or failing, or its object store is unavailable.
         WaitingForStorage = "waiting_for_storage",
-        /// The hub has lost touch with all of its agents, which keep their work while it waits for them.
+        /// The hub has lost contact with all of its agents. They keep their shards while the hub waits for them to
+        /// reconnect.
         WaitingForAgents = "waiting_for_agents",
         /// The job is paused.
         Paused = "paused",
-        /// The next event batch will assign the shard.
+        /// Nothing holds the shard back, and the scheduler will assign it in its next round.
         NextInLine = "next_in_line",
         /// An agent holds the shard's lease.
         Leased = "leased",
         /// The result has been accepted, but its agent has not signed it yet.
         AwaitingSignature = "awaiting_signature",
-        /// The shard's result is signed and aggregated.
+        /// The shard is complete: its agent has signed the result, and the hub has merged it into the job's results.
         Done = "done",
         /// All results are in, and spot checks are still running.
         Verifying = "verifying",
@@ -145,9 +150,10 @@ named! {
         JobFinished = "job_finished",
         /// The agent was removed from the cluster.
         Removed = "removed",
-        /// The agent is quarantined and has reached its lease limit.
+        /// The agent is quarantined, which limits how many shards it may run at once, and it has reached that limit.
         Quarantined = "quarantined",
-        /// The agent is on probation and has reached its lease limit.
+        /// The agent is on probation (not yet trusted), which limits how many shards it may run at once, and it has
+        /// reached that limit.
         Probation = "probation",
         /// The agent has never connected.
         NeverJoined = "never_joined",
@@ -155,9 +161,9 @@ named! {
         Incompatible = "incompatible",
         /// The agent is disconnected.
         Offline = "offline",
-        /// The agent is draining.
+        /// The agent is draining: it finishes the shards that it has, but takes no new ones.
         Draining = "draining",
-        /// The agent's lease window is full.
+        /// The agent already holds as many leases as it may, and gets another shard when it finishes one.
         WindowFull = "window_full",
         /// The pending shards need CPUs, memory, GPUs or disk space that running shards have reserved.
         ResourcesReserved = "resources_reserved",
@@ -172,18 +178,18 @@ named! {
 named! {
     /// Whether an agent could run a shard.
     pub enum Verdict {
-        /// Eligible, with a free CPU.
+        /// The agent can run the shard, and has a free CPU.
         Free = "free",
-        /// Eligible, but without a free CPU.
+        /// The agent can run the shard, but has no free CPU.
         Busy = "busy",
-        /// Does not meet a requirement.
+        /// The agent does not meet one of the shard's requirements.
         Excluded = "excluded",
         Draining = "draining",
         Offline = "offline",
         Removed = "removed",
-        /// Has room but is ruled out, for example because it has already failed this shard.
+        /// The agent has free capacity but is ruled out, for example because this shard has already failed on it.
         Avoided = "avoided",
-        /// Holds the shard's lease.
+        /// The agent holds the shard's lease.
         Assigned = "assigned",
         ..
     }
@@ -194,9 +200,9 @@ named! {
     pub enum Mismatch {
         Offline = "offline",
         Draining = "draining",
-        /// The agent's owner has not allowed the project's commands.
+        /// The agent's owner has not allowed it to run this project's commands.
         AgentConsent = "agent_consent",
-        /// The project has not allowed the agent's provider.
+        /// The project has not allowed its jobs to run on the agents of this agent's provider.
         ProjectConsent = "project_consent",
         Network = "network",
         /// The agent's owner does not provide a secret that the job needs.
@@ -211,7 +217,8 @@ named! {
         Memory = "memory",
         Region = "region",
         Software = "software",
-        /// The agent's release lacks the job's adapter version or one of its options.
+        /// The agent's release does not support this version of the job's kind, or one of the options that the job
+        /// uses.
         Feature = "feature",
         ..
     }

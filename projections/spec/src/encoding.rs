@@ -19,7 +19,8 @@ pub fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     is_canonical.then_some(value)
 }
 
-/// Compares an encoding with these bytes instead of storing it.
+/// An output for the postcard serializer that stores nothing. It compares the encoding with these bytes, and fails if
+/// they differ.
 struct Expected<'a>(&'a [u8]);
 
 impl Flavor for Expected<'_> {

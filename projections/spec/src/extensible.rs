@@ -1,4 +1,5 @@
-//! The encoding of the payloads, programs, plans, results and checkpoints of tasks, which outlive a release.
+//! The encoding of the payloads, programs, plans, results and checkpoints of tasks. These records must stay readable
+//! across releases of Forge Hub.
 //!
 //! The encoding is postcard, which is compact enough for a payload and a result per task. To keep it compatible in
 //! both directions:
@@ -15,7 +16,8 @@ use postcard::ser_flavors::Flavor;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Maximum number of unset fields that a record can have beyond those that this release knows.
+/// Maximum number of trailing zero bytes that are ignored when a record is decoded. Each stands for a field that a
+/// later release has added, and that is unset.
 const UNKNOWN_FIELDS_MAX: usize = 64;
 
 /// Decodes what [`encode`](crate::encoding::encode) has returned in any release. Returns `None` if the record is
@@ -34,7 +36,8 @@ pub fn appended<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deseri
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-/// Checks that an encoding equals these bytes, apart from zeros at the end of either.
+/// An output for the postcard serializer that stores nothing. It checks that the encoding equals these bytes, apart
+/// from zeros at the end of either.
 struct ZeroPadded<'a>(&'a [u8]);
 
 impl Flavor for ZeroPadded<'_> {

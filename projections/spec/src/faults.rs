@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Fault, SpecFault};
 use forge_event::FailureCode;
 
-/// Where to go from a model that no built-in kind can express.
+/// The fix that an error suggests if a spec asks for a model that no built-in kind of job can express.
 pub const OWN_MODEL_FIX: &str =
     "run a model of your own as a Python function or a program; see hub/docs/guides/own-model.md";
 
@@ -135,7 +135,7 @@ impl Faults {
     /// Adds a fault if `shard_cells` is 0.
     pub fn check_shard_cells(&mut self, shard_cells: Option<u64>) {
         if shard_cells == Some(0) {
-            let fix = "omit it to let the planner choose";
+            let fix = "omit `shard_cells` to let the hub choose the shard size";
             self.add("/shard_cells", FailureCode::OutOfRange, "`shard_cells` must be at least 1", fix);
         }
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(crate) enum Kept {
     Until(Deadline),
-    /// At least until this job, which may refer to the agent, has finished.
+    /// The agent stays at least until this job has finished, because the job may still refer to the agent.
     ForJob(JobId),
 }
 
@@ -25,7 +25,8 @@ pub(crate) struct Absences {
 impl_root!(Absences { kept, by_deadline, by_job });
 
 impl Absences {
-    /// Returns the next agent to forget, and when.
+    /// Returns the offline agent that is due to be removed from the state next, and the deadline at which it is
+    /// removed.
     pub fn next_to_forget(&self) -> Option<(Deadline, AgentId)> {
         self.by_deadline.first().copied()
     }

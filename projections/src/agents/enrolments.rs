@@ -14,14 +14,16 @@ use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::EnrolmentState;
 
-/// How long a token stays listed once it no longer works. This also covers replays of the request that created it.
+/// How long an enrolment token stays in the state after it has stopped working. During that time it is still listed,
+/// and a retry of the request that created it can still be answered.
 const ENDED_KEPT: DurationMs = DurationMs(86_400_000);
 
 /// A token with which agents enrol.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Enrolment {
     pub provider: ProviderId,
-    /// Whether agents that enrol with the token become trust anchors.
+    /// Whether agents that enrol with the token become anchors: agents that the operator trusts to settle disputes
+    /// about results.
     pub anchor: bool,
     pub name: Option<String>,
     pub expires_at: Option<Timestamp>,
@@ -111,7 +113,7 @@ impl Enrolments {
         self.counts.get(&provider).copied().unwrap_or(0)
     }
 
-    /// Returns the next token to forget, and when.
+    /// Returns the token that is due to be removed from the state next, and the time of its removal.
     pub(crate) fn next_to_forget(&self) -> Option<(Timestamp, EventIndex)> {
         self.by_end.first().map(|(end, id)| (end.after(ENDED_KEPT), *id))
     }
@@ -128,7 +130,9 @@ impl Enrolments {
         })?;
         let is_usable = e.expires_at.is_none_or(|expiry| expiry > now) && e.uses_max != Some(0);
         ensure(is_usable && !self.by_token.contains(&e.token_digest), || {
-            Rejection::internal("an enrolment needs a new token that can still be used")
+            Rejection::internal(
+                "a new enrolment token must be unique, must not have expired, and must allow at least one use",
+            )
         })
     }
 
@@ -143,7 +147,7 @@ impl Enrolments {
             }
         }
         ensure((enrolment.provider, enrolment.anchor) == (e.provider, e.anchor), || {
-            Rejection::internal("the agent does not match its enrolment")
+            Rejection::internal("the agent's provider or anchor flag differs from that of its enrolment token")
         })?;
         Ok(enrolment)
     }
@@ -174,7 +178,8 @@ impl Enrolments {
         is_reusable
     }
 
-    /// Notes that an agent which enrolled with a reusable token has been forgotten.
+    /// Records that an agent which enrolled with the reusable token `id` has been removed from the state. Once its last
+    /// agent is gone, a token that has stopped working can be removed too.
     pub(super) fn forget_agent(&mut self, id: EventIndex) {
         self.enrolment_mut(id).agent_count -= 1;
         self.schedule_removal(id);

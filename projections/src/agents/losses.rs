@@ -17,27 +17,31 @@ use serde::{Deserialize, Serialize};
 const WINDOW_MS: u64 = 10_000;
 /// How long the pause of all leases lasts after an agent has connected, which shows that the hub can be reached.
 const RETURN_TIME: DurationMs = DurationMs(15_000);
-/// The most that is added to [`RETURN_TIME`]. Otherwise a provider could keep leases paused by reconnecting many agents
-/// slowly.
+/// The longest time by which a pause of all leases is extended beyond [`RETURN_TIME`] while agents are still
+/// reconnecting. Without this limit, a provider could keep leases paused by reconnecting many agents slowly.
 const EXTENSION_MAX: DurationMs = DurationMs(600_000);
 /// How long the pause of all leases lasts at most while no agent is connected.
 const PAUSE_MAX: DurationMs = DurationMs(7 * 86_400_000);
 
-/// A pause of the lease clock.
+/// A period in which no lease can expire, because the hub has lost all of its agents at once and is probably at fault
+/// itself.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 struct Pause {
     started: Now,
     /// When an agent first connected during the pause.
     first_return: Option<Now>,
-    /// For how long since `first_return` the hub may have kept agents waiting: it was admitting others, or had no leader.
+    /// Extra time that the pause lasts after `first_return`, because agents may have been unable to reconnect: the hub
+    /// was busy admitting other agents, or had no leader.
     #[serde(default)]
     extension: DurationMs,
 }
 
-/// The agents that were lost a moment ago on the lease clock, and have not returned.
+/// The agents that have disconnected recently and have not reconnected. If all agents disconnect at once, the hub is
+/// probably at fault, and pauses all leases.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Losses {
-    /// When each agent was lost and whether it had work, by the event that lost it.
+    /// For each disconnect, when it happened and whether the agent had work. The key is the event that recorded the
+    /// disconnect, and the agent.
     recent: CowMap<(EventIndex, AgentId), (Deadline, bool)>,
     missing_count: u64,
     pause: Option<Pause>,
@@ -99,9 +103,11 @@ impl Losses {
         }
     }
 
-    /// Notes that an agent has connected, whose last session ended with `lost`.
+    /// Records that an agent has connected while all leases are paused, and does nothing at other times. `lost` is the
+    /// end of the agent's previous session, if it had one.
     ///
-    /// A hub admits a fleet only gradually, so each agent that returns from the outage restarts the time for the others.
+    /// A hub can admit many agents only gradually. So each agent that returns from the outage restarts the countdown to
+    /// the end of the pause, which gives the remaining agents time to reconnect.
     pub(super) fn note_connection(&mut self, lost: Option<Lost>, now: Now) {
         let Some(pause) = &mut self.pause else { return };
         let first_return = *pause.first_return.get_or_insert(now);
@@ -110,7 +116,9 @@ impl Losses {
         }
     }
 
-    /// Gives the agents that have yet to return the time in which the cluster had no leader to admit them.
+    /// Extends the pause of all leases by `outage`, a time in which the cluster had no leader and so no agent could
+    /// reconnect. Does nothing unless a first agent has reconnected, which starts the countdown to the end of the
+    /// pause.
     pub(crate) fn skip_outage(&mut self, outage: DurationMs) {
         if let Some(pause) = &mut self.pause
             && pause.first_return.is_some()

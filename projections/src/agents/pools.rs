@@ -29,20 +29,22 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of one provider's pools.
 const PROVIDER_POOLS_MAX: usize = 64;
-/// A poll that changes nothing is recorded if the last record is this old.
+/// How often a pool's polls are written to the log if nothing changes. Recording them shows that the pool is still
+/// running.
 const HEARTBEAT: DurationMs = DurationMs(120_000);
 /// A pool is offline this long after its last recorded poll.
 const HEARTBEAT_TIMEOUT: DurationMs = DurationMs(300_000);
-/// A pool is forgotten this long after its last recorded poll.
+/// A pool is removed from the state this long after its last recorded poll.
 const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
-/// A pool's initial and maximum backoff. It doubles each time that another machine is of no use.
+/// The initial and the maximum time that a pool waits before it starts more machines, after a machine has failed or
+/// received no work. The time doubles with each further such machine.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
 
-/// Why a machine was of no use.
+/// Why a machine that a pool has started did no useful work.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(crate) enum Trouble {
-    /// The engine has reported this error.
+    /// The pool's engine (the system that starts machines, such as Slurm) has reported this error.
     Engine(String),
     NeverConnected,
     NoGpu,
@@ -51,18 +53,20 @@ pub(crate) enum Trouble {
     NoWork,
 }
 
-/// The reason why a pool is backing off. It lasts until a later machine does better.
+/// Records that a pool has to wait before it starts more machines, because a machine failed or received no work. The
+/// record is kept until a machine that was requested later works properly.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Backoff {
     trouble: Trouble,
-    /// Machines that were requested before this event neither lengthen the backoff nor clear the trouble.
+    /// The event that started this backoff. Machines that were requested before it neither lengthen the backoff nor
+    /// clear `trouble`.
     since: EventIndex,
     #[serde(rename = "backoff")]
     delay: DurationMs,
     retry_at: Elapsed,
 }
 
-/// A source of machines.
+/// A provider's source of machines on demand, such as a Slurm partition. Each machine runs one agent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Pool {
     pub provider: ProviderId,
@@ -76,10 +80,10 @@ pub struct Pool {
     is_offline: bool,
     /// The number of machines whose agents have not enrolled.
     pub pending_count: u32,
-    /// The engine's reason why a machine is still pending.
+    /// The reason that the pool's engine, such as Slurm, gives for a machine that has not started yet.
     pub note: Option<String>,
     error: Option<String>,
-    /// What the pool's machines have offered under its current `spec`.
+    /// The CPUs and capabilities that the pool's machines have reported since `spec` last changed.
     pub(crate) samples: Samples,
     #[serde(rename = "setback")]
     backoff: Option<Backoff>,
@@ -107,14 +111,21 @@ impl Pool {
         matches!(self.state(), PoolState::Active | PoolState::Failing)
     }
 
-    /// Returns what has gone wrong, in the engine's own words if it had any.
+    /// Returns the error message of a failing pool, or `None` if the pool is not failing. The message comes from the
+    /// pool's engine, such as Slurm, if the engine has reported one.
     pub fn error(&self) -> Option<&str> {
         self.error.as_deref().or_else(|| match &self.backoff.as_ref()?.trouble {
             Trouble::Engine(text) => Some(text.as_str()),
-            Trouble::NeverConnected => Some("a machine ended before its agent connected; see the agent's log"),
-            Trouble::NoGpu => Some("an agent connected without a usable GPU; see its log"),
-            Trouble::NoCommands => Some("an agent connected, but cannot run commands; see its log"),
-            Trouble::NoVolume => Some("an agent connected without one of the pool's volumes; see its log"),
+            Trouble::NeverConnected => {
+                Some("a machine of the pool ended before its agent connected; see the agent's log")
+            }
+            Trouble::NoGpu => {
+                Some("an agent connected without a usable GPU, although the pool declares one; see the agent's log")
+            }
+            Trouble::NoCommands => {
+                Some("an agent connected, but cannot run commands, although the pool accepts them; see the agent's log")
+            }
+            Trouble::NoVolume => Some("an agent connected without one of the pool's volumes; see the agent's log"),
             Trouble::NoWork => None,
         })
     }
@@ -144,7 +155,8 @@ impl Pool {
         self.polled_at.after(if self.is_live() { HEARTBEAT_TIMEOUT } else { ABSENCE_MAX })
     }
 
-    /// Records that a machine was of no use, and starts or doubles the pool's backoff.
+    /// Records that `machine` has failed or received no work, and starts or doubles the time that the pool waits before
+    /// it starts more machines.
     fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {
         match &mut self.backoff {
             // A machine's ID is the event that requested it. This one was requested under an earlier spec, so its
@@ -165,7 +177,8 @@ impl Pool {
         }
     }
 
-    /// Remembers what a machine's agent offers, or records a backoff if that is less than the pool has declared.
+    /// Remembers the resources that a machine's agent offers. If the agent lacks the GPU, the volumes or the ability to
+    /// run commands that the pool has declared, the machine counts as failed instead, and the pool backs off.
     fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
         // A writable volume is also listed by its absolute path. Those entries are not counted.
         let volume_count =
@@ -192,7 +205,8 @@ pub struct Machine {
     pub(crate) requested_at: Elapsed,
     /// The agent that has enrolled with the machine's token. It may have been forgotten since.
     pub agent: Option<AgentId>,
-    /// The user who was running the pool for their own jobs in place, and so was given the token.
+    /// The user who was given the machine's enrolment token, if the pool is one that a user runs for their own jobs in
+    /// a shared folder. The machine's agent belongs to that user.
     #[serde(default)]
     user: Option<UserId>,
 }
@@ -257,29 +271,33 @@ impl Pools {
         self.by_expiry.first().copied()
     }
 
-    /// Checks a poll. A new pool must be within its provider's limit. A *live* pool, which is neither stopped nor
-    /// offline, must keep its runner.
+    /// Validates a poll, the periodic report of the process that runs a pool.
+    ///
+    /// A new pool must not exceed its provider's limit on pools. An existing pool cannot be taken over by another
+    /// runner unless it is stopped or offline.
     pub(super) fn admit(&self, e: &PoolPolled) -> Admitted {
         check_bounds(e)?;
         let Some(pool) = self.named(e.provider, &e.name).map(|id| &self[id]) else {
             return ensure(self.by_name.of(e.provider).count() < PROVIDER_POOLS_MAX, || Rejection::QuotaExceeded {
                 detail: format!(
-                    "provider {} already has {PROVIDER_POOLS_MAX} pools, each of which counts until a day after it \
-                     stops; reuse a name",
+                    "provider {} already has {PROVIDER_POOLS_MAX} pools, which is the limit; a pool counts until a day \
+                     after it stops, so reuse the name of a stopped pool",
                     e.provider
                 ),
             });
         };
         ensure(!pool.is_live() || pool.spec.runner == e.spec.runner, || {
             let reason = format!(
-                "{} is running it; choose another name, or stop that one (a killed pool counts for five minutes)",
+                "{} is running a pool with this name; choose another name, or stop that pool (a killed pool keeps its \
+                 name for up to five minutes)",
                 pool.spec.runner
             );
             Rejection::invalid_transition(&format!("run pool `{}`", e.name), reason)
         })
     }
 
-    /// Creates or updates a pool, and keeps its poll for this batch to answer.
+    /// Creates or updates a pool from its poll, the periodic report of the process that runs the pool. The poll is kept
+    /// until the end of the current event batch, whose decisions respond to it by starting or ending machines.
     pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) {
         // A pool that polls for the first time gets the index of this event as its ID.
         let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
@@ -342,7 +360,8 @@ impl Pools {
         self.update(pool, |pool| pool.pending_count += 1);
     }
 
-    /// Notes that an agent has enrolled, and returns whether its token is a machine's.
+    /// Links a newly enrolled agent to the pool's machine that was given `token`. Returns false if the token belongs to
+    /// no pool's machine.
     pub(super) fn record_enrolment(&mut self, token: EventIndex, agent: AgentId) -> bool {
         let Some(&pool) = self.owners.get(&token) else { return false };
         self.machines.get_mut(&(pool, token)).expect("the index lists only known machines").agent = Some(agent);
@@ -426,7 +445,11 @@ fn check_bounds(e: &PoolPolled) -> Admitted {
         && is_valid_list(&e.failed)
         && e.token_digests.len() <= PoolPolled::STARTS_MAX as usize
         && texts.all(|text| text.len() <= PoolPolled::TEXT_BYTES_MAX);
-    ensure(is_valid, || Rejection::internal("a poll's lists must be sorted, and within their limits"))
+    ensure(is_valid, || {
+        Rejection::internal(
+            "a pool's status report has an unsorted list, or a list, name or text that exceeds its limit",
+        )
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
-//! What a pool has learned from its machines. Samples say how many machines some work needs, and never rule it out.
+//! Samples: the CPUs and capabilities that a pool's earlier machines have offered.
+//!
+//! The hub uses samples to estimate how many machines it has to start for the waiting work. A sample is never proof
+//! that the pool cannot run some work, because the pool's next machine may be different.
 
 use alloc::vec::Vec;
 use forge_event::{Capabilities, DurationMs, Elapsed, Resources};
@@ -13,7 +16,8 @@ const SAMPLE_AGE_MAX: DurationMs = DurationMs(6 * 3_600_000);
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Sample {
     pub cpus: u32,
-    /// The agent's capabilities, with its whole lifetime as `time_left`.
+    /// The agent's capabilities. Their `time_left` is the agent's whole lifetime, because a new machine would have all
+    /// of that time.
     pub capabilities: Capabilities,
     /// Whether this description is only a guess from the pool's settings, rather than what a real agent has offered.
     pub is_assumed: bool,
@@ -54,17 +58,19 @@ impl Samples {
         self.0.is_empty()
     }
 
-    /// Returns the samples. Those that have expired remain the best estimate until another is added.
+    /// Returns the samples, newest first. Expired samples are included, because they remain the best estimate until a
+    /// new sample is added.
     pub fn iter(&self) -> impl Iterator<Item = &Sample> {
         self.0.iter()
     }
 
-    /// Returns whether the pool's next machine is likely to be like `sample`. Real machines overrule a guess.
+    /// Returns whether the pool's next machine is likely to resemble `sample`. That is true of a sample from a real
+    /// machine. A sample that was only guessed from the pool's settings counts only while the pool has no real samples.
     pub fn is_likely(&self, sample: &Sample) -> bool {
         !sample.is_assumed || self.is_empty()
     }
 
-    /// Adds a sample, which replaces that of the same machine type, and all that have expired.
+    /// Adds a sample. Any earlier sample of the same machine type is dropped, and so are all expired samples.
     pub fn add(&mut self, sample: Sample) {
         self.0.retain(|earlier| earlier.is_fresh(sample.taken_at) && earlier.key() != sample.key());
         self.0.insert(0, sample);

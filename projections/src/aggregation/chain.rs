@@ -58,8 +58,10 @@ use serde::{Deserialize, Serialize};
 
 /// How long an accepted result may remain unsigned before it is voided, unless its lease had a longer grace period.
 ///
-/// A grace period starts only once the hub has noticed a silent connection, but this time starts with the result. For
-/// short shards it exceeds the two together, which gives the hub time to notice its own outage and pause the clock.
+/// The grace period is how long a disconnected agent keeps a lease. It starts only once the hub has noticed the silent
+/// connection, whereas this wait starts when the result arrives. For short shards, this wait is longer than noticing
+/// the silence and the grace period together. That gives the hub time to notice an outage of its own, and to pause all
+/// deadlines, before any result is voided.
 pub const SIGNATURE_WAIT: DurationMs = DurationMs(20_000);
 /// Maximum number of unsigned results per agent.
 pub const UNSIGNED_COUNT_MAX: u64 = 4096;
@@ -67,10 +69,12 @@ pub const UNSIGNED_COUNT_MAX: u64 = 4096;
 /// The decision about a received result.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Outcome {
-    /// Seen only within a batch, between its facts and its decisions.
+    /// The result has been received, but not yet accepted or rejected. This state lasts only until the decisions of the
+    /// same event batch have been made.
     Undecided,
     Accepted,
-    /// Accepted as a spot check of another agent's result. It is paid for but not folded.
+    /// Accepted as a spot check of another agent's result. The agent is paid, but the result is not merged into the
+    /// job's aggregate.
     AcceptedSpotCheck,
     /// Accepted as the outcome of tasks, which is final immediately. Only the payment depends on the signature.
     AcceptedTasks,
@@ -102,27 +106,29 @@ impl Outcome {
 pub struct UnsignedResult {
     pub lease: LeaseId,
     pub digest: Digest,
-    /// The result itself, kept only while it may still be folded. It names the place of its attachment.
+    /// The bytes of the result, kept only while the result may still be merged into the job's aggregate. If the result
+    /// has an attachment (small logs and files), the bytes include where the attachment is stored.
     #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub inline: Option<Arc<[u8]>>,
     pub checks: Checks,
     /// The `result.received` event.
     pub received: EventIndex,
-    /// When the result is voided unless its agent has signed it.
+    /// The time by which the agent must sign the result. Otherwise the result is voided, and its payment is reversed.
     pub deadline: Deadline,
-    /// The head of the chain after this result.
+    /// The value of the agent's hash chain after this result was hashed into it. The agent signs this value.
     pub chain: [u8; 32],
     pub outcome: Outcome,
     /// The `credit.accrued` transfer that pays for the result.
     pub accrual: Option<TransferId>,
 }
 
-/// One agent's results, numbered from 1.
+/// The hash chain over all results of one agent, which are numbered from 1, and the results that the agent has not
+/// signed yet.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct ResultChain {
     /// The position of the last signed result.
     pub signed: u64,
-    /// The hash over all results.
+    /// The current value of the hash chain, which covers all of the agent's results so far.
     pub head: [u8; 32],
     unsigned: VecDeque<UnsignedResult>,
     /// The earliest deadline of an accepted result in `unsigned`.
@@ -208,7 +214,8 @@ impl ResultChains {
         self.deadlines.iter().copied()
     }
 
-    /// Returns all unsigned results of a job that were accepted as work.
+    /// Returns a job's accepted results that their agents have not signed yet. Results of spot checks and of tasks are
+    /// left out.
     pub fn awaiting_signature(&self, job: JobId) -> impl Iterator<Item = &UnsignedResult> {
         let results = self.deadlines().flat_map(|(_, agent)| &self[agent].unsigned);
         results.filter(move |result| result.lease.job == job && result.outcome == Outcome::Accepted)
@@ -330,14 +337,16 @@ impl ResultChains {
         result.received
     }
 
-    /// Like [`ResultChains::void`], for the event `requeued`, which leaves the payment for a later one to reverse.
+    /// Voids a result like [`ResultChains::void`], when the event `requeued` puts its shard back into the queue. Also
+    /// remembers the result, so that a later event of the same batch reverses its payment.
     pub(crate) fn void_requeued(&mut self, agent: AgentId, position: u64, requeued: EventIndex) -> EventIndex {
         let lease = self.chain_mut(agent).result_mut(position).lease;
         self.pending_work.voided.insert((agent, lease), requeued);
         self.void(agent, position)
     }
 
-    /// Notes that a result has lost its payment. Returns the event that requeued its shard, if one did.
+    /// Records that the payment for a voided result has been reversed. Returns the event that requeued the result's
+    /// shard, or `None` if the shard was not requeued.
     pub(crate) fn take_voided(&mut self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
         self.pending_work.voided.remove(&(agent, lease))
     }

@@ -18,19 +18,21 @@ use serde::{Deserialize, Serialize};
 pub struct Checkpoint {
     pub agent: AgentId,
     pub attempt: AttemptNumber,
-    /// The number of cells done since the attempt started.
+    /// The number of cells (the smallest units of a shard's work) that the attempt had computed at this checkpoint.
     pub cells: u64,
-    /// The result of those cells.
+    /// The partial result that covers those cells, in the encoding of the job's kind.
     #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub inline: Arc<[u8]>,
     /// The `checkpoint.received` event.
     pub received: EventIndex,
 }
 
-/// A shard that has a checkpoint, folded cells, or both.
+/// The progress of a partly computed shard: the work that is kept from lost attempts, and the latest checkpoint of the
+/// running attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct PartialShard {
-    /// The number of leading cells whose results have been folded.
+    /// How many cells (units of work) at the start of the shard are already merged into the job's aggregate. The next
+    /// attempt starts after them.
     pub cells_done: u64,
     pub checkpoint: Option<Checkpoint>,
 }
@@ -56,7 +58,8 @@ impl PartialShards {
         self.shards.of(job).map(|(shard, partial)| (*shard, partial))
     }
 
-    /// Returns the number of leading cells of a shard that no attempt has to repeat.
+    /// Returns how many cells (units of work) at the start of a shard are already merged into the job's aggregate, so
+    /// that no attempt has to repeat them.
     pub fn cells_done(&self, job: JobId, shard: ShardIndex) -> u64 {
         self.get(job, shard).map_or(0, |partial| partial.cells_done)
     }
@@ -69,7 +72,8 @@ impl PartialShards {
         self.bytes.get(&job).copied().unwrap_or(0)
     }
 
-    /// Returns the shards of a job that have folded cells.
+    /// Returns the shards of a job that resume from a checkpoint: the first part of each is already merged into the
+    /// job's aggregate.
     pub(crate) fn resumed(&self, job: JobId) -> impl Iterator<Item = ShardIndex> {
         self.of_job(job).filter(|(_, partial)| partial.cells_done > 0).map(|(shard, _)| shard)
     }
@@ -83,7 +87,8 @@ impl PartialShards {
         self.shards.get_or_default((e.job, e.shard)).checkpoint = Some(checkpoint);
     }
 
-    /// Removes and returns a shard's checkpoint. The shard's entry stays only if it has folded cells.
+    /// Removes and returns a shard's checkpoint. The shard's entry is removed too, unless part of the shard is already
+    /// merged into the job's aggregate.
     fn take_checkpoint(&mut self, job: JobId, shard: ShardIndex) -> Option<Checkpoint> {
         let partial = self.shards.get_mut(&(job, shard))?;
         let checkpoint = partial.checkpoint.take()?;
@@ -94,7 +99,8 @@ impl PartialShards {
         Some(checkpoint)
     }
 
-    /// Drops the checkpoints of some shards. Their folded cells stay on record.
+    /// Drops the checkpoints of some shards. Progress that is already merged into the job's aggregate (`cells_done`) is
+    /// kept.
     pub(crate) fn drop_checkpoints(&mut self, job: JobId, shards: &Runs) {
         if self.bytes.contains(&job) {
             for shard in shards.iter() {
@@ -103,7 +109,8 @@ impl PartialShards {
         }
     }
 
-    /// Counts the cells of a shard's checkpoint as done, and returns the checkpoint.
+    /// Removes and returns the checkpoint of a shard whose attempt was lost, and counts the work that the checkpoint
+    /// covers as done, so that the next attempt starts after it.
     pub(crate) fn resume(&mut self, e: &ShardResumed) -> Checkpoint {
         let checkpoint = self.take_checkpoint(e.job, e.shard).expect("a shard is resumed from a checkpoint");
         let partial = self.shards.get_or_default((e.job, e.shard));

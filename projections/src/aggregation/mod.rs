@@ -54,7 +54,8 @@ use crate::jobs::BoundStage;
 use forge_event::{AgentId, JobId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Unsigned results, checkpoints and accumulators.
+/// The results of jobs on their way to a result document: results that await their agent's signature, checkpoints of
+/// partly computed shards, and the running aggregates (accumulators) of each stage.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Aggregation {
     chains: ResultChains,
@@ -75,7 +76,7 @@ impl Aggregation {
         &self.partial_shards
     }
 
-    /// Returns the accumulators of all unfinished jobs.
+    /// Returns the accumulators (running aggregates of results) of all unfinished jobs.
     pub fn accumulators(&self) -> &Accumulators {
         &self.accumulators
     }
@@ -94,10 +95,11 @@ impl Aggregation {
         &mut self.accumulators
     }
 
-    /// Folds the same result from one agent for each of some shards of a stage.
+    /// Merges `result` into a stage's running aggregate, once for each of `shards`, for which `agent` has returned
+    /// identical results.
     ///
-    /// `id` is the job and the number of the stage. A shard is *resumed* if a checkpoint of its first cells has been
-    /// folded already, so that `result` covers only its remaining cells.
+    /// `id` is the job and the number of the stage. A shard is *resumed* if a checkpoint of its first part has been
+    /// merged already, so that `result` covers only the rest of the shard.
     pub(crate) fn fold(
         &mut self,
         id: (JobId, u16),

@@ -21,7 +21,8 @@ use forge_event::{AgentId, JobId, ProjectId, Run, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 const PARTITIONS_MAX: u64 = 1024;
-/// A stage's partitions may use the project's free accumulator memory divided by this.
+/// The partitions of one stage may use at most `1 / MEMORY_DIVISOR` of the free memory in the project's quota for
+/// accumulators (running aggregates of results).
 const MEMORY_DIVISOR: u64 = 4;
 /// The overhead of a partition, besides its accumulator.
 const PARTITION_BYTES: u64 = 512;
@@ -37,7 +38,7 @@ struct Partition {
     shards: ShardSet,
 }
 
-/// One agent's results in one partition.
+/// Counts the results that one agent has in one partition, which is one of the several running aggregates of a stage.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 struct Contribution {
     /// The number of results that cover a whole shard.
@@ -46,7 +47,8 @@ struct Contribution {
     unchecked_count: u64,
 }
 
-/// How many whole shards each agent had contributed to accumulators that were dropped.
+/// Pairs of an agent and a count: how many whole shards of that agent were in the running aggregates (accumulators)
+/// that have just been dropped.
 type Authors = Vec<(AgentId, u64)>;
 
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -61,15 +63,17 @@ struct StageResults {
     reserved_bytes: u64,
 }
 
-/// The accumulators of all funded stages of unfinished jobs.
+/// The accumulators (running aggregates of results) of unfinished jobs, for each stage whose credits have been
+/// reserved.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Accumulators {
     stages: CowMap<StageId, StageResults>,
     partitions: CowMap<(StageId, u16), Arc<Partition>>,
     /// The partition of each agent that has contributed to a stage.
     agents: CowMap<(StageId, AgentId), u16>,
-    /// An agent contributes to its own partition, and to those in which it finishes a resumed shard. A stage without
-    /// partitions counts as partition 0.
+    /// How many results each agent has in each partition of a stage. An agent has results in its own partition, and in
+    /// any partition where it has finished a shard from another agent's checkpoint. A stage without partitions counts
+    /// as partition 0.
     contributions: CowMap<((StageId, u16), AgentId), Contribution>,
     /// The partitions of removed and suspended agents, which go to the next newcomers. Otherwise dishonest agents that
     /// keep re-enrolling would get into every partition, and no result would survive until the end of the job.
@@ -120,7 +124,8 @@ fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u
 }
 
 impl Accumulators {
-    /// Returns the accumulators of a funded, valid stage of an unfinished job.
+    /// Returns the accumulators (running aggregates of results) of a stage. Returns `None` if the stage has no credits
+    /// reserved yet or has been discarded, or if the job has finished.
     pub fn of_stage(&self, job: JobId, stage: u16) -> Option<StageAccumulators> {
         let shared = self.stages.get(&(job, stage))?.shared.clone();
         let partitions = self.partitions.of((job, stage)).map(|(_, partition)| partition.accumulator.clone()).collect();
@@ -171,9 +176,10 @@ impl Accumulators {
         contribution.expect("only results in an accumulator are checked")
     }
 
-    /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
+    /// Returns an accumulator (a running aggregate of results) from a different partition than `agent`'s, so that the
+    /// agent's results can be compared with those of other agents.
     ///
-    /// The accumulator is another partition than the agent's. Returns `None` if the stage has no such partition.
+    /// Returns `None` if the stage has no such partition.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
         let own_number = self.agents.get(&(stage, agent)).copied();
         // Take the partition after the agent's own, and wrap around at the end of the stage.
@@ -225,10 +231,11 @@ impl Accumulators {
         contributions.map(|(agent, contribution)| (agent, contribution.shard_count)).collect()
     }
 
-    /// Folds the same `result` from `agent` once for each of `shards`, and adds them to the agent's contribution.
+    /// Merges the same `result` from `agent` into the stage's running aggregate once for each of `shards`, and counts
+    /// the shards as that agent's.
     ///
-    /// They go into the agent's own partition. If `is_resumed`, there is one shard, and it goes into the partition that
-    /// has its earlier cells instead.
+    /// The results go into the agent's own partition. `is_resumed` means that there is one shard, which continued from
+    /// a checkpoint. Its result goes into the partition that has the first part of the shard instead.
     pub(super) fn fold(
         &mut self,
         id: StageId,

@@ -1,4 +1,5 @@
-//! An accumulator in the state. It stays encoded after a snapshot is loaded, until a result is folded into it.
+//! How the state stores an accumulator, the running aggregate of a stage's results. After a snapshot is loaded, an
+//! accumulator stays encoded until the next result is merged into it.
 
 use crate::adapter::{Accumulator, Estimate};
 use alloc::boxed::Box;
@@ -6,7 +7,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A copy-on-write accumulator.
+/// A running aggregate of results (an accumulator), either decoded or still in its encoded form. Clones share the data
+/// until one of them is changed.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredAccumulator(Inner);
 
@@ -37,7 +39,8 @@ impl StoredAccumulator {
         }
     }
 
-    /// Returns a copy for use outside the state machine.
+    /// Returns a decoded copy of the accumulator, for use outside the state machine. Returns `None` if it is still
+    /// encoded and `decode` fails.
     pub fn decoded(&self, decode: impl FnOnce(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Box<dyn Accumulator>> {
         match &self.0 {
             Inner::Decoded(accumulator) => Some(accumulator.clone_box()),
@@ -45,7 +48,8 @@ impl StoredAccumulator {
         }
     }
 
-    /// See [`Accumulator::estimate`].
+    /// Returns an estimate of the job's result from the results so far (see [`Accumulator::estimate`]). Returns `None`
+    /// if there is no estimate, or if `decode` fails.
     pub(crate) fn estimate(&self, decode: impl FnOnce(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Estimate> {
         match &self.0 {
             Inner::Decoded(accumulator) => accumulator.estimate(),
@@ -53,7 +57,8 @@ impl StoredAccumulator {
         }
     }
 
-    /// Returns the accumulator for folding results into.
+    /// Returns the accumulator so that results can be merged into it. It is first decoded, or copied if a clone shares
+    /// it.
     ///
     /// # Panics
     /// If `decode` fails. The bytes come from a verified snapshot, so the adapter cannot read its own format.

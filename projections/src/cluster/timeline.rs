@@ -51,7 +51,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long after a forward jump of the wall clock the new date is trusted for deleting expired data.
 pub const CONFIRMATION_TIME: DurationMs = DurationMs(3_600_000);
-/// The most that [`Timeline::extend_leases`] sets the lease clock back.
+/// The most extra time that [`Timeline::extend_leases`] gives all leases after an outage, by setting their clock back.
 const EXTENSION_MS_MAX: u64 = 10_000;
 
 /// A reading of the lease clock, in milliseconds. The lease clock stops during the hub's outages.
@@ -66,23 +66,25 @@ pub struct Timeline {
     now: Clocks,
     /// The elapsed time of the last finished batch.
     recorded: Elapsed,
-    /// How far the lease clock is behind the elapsed time.
+    /// How far the lease clock, which stops during the hub's outages, is behind the elapsed time.
     stopped_ms: u64,
     is_paused: bool,
     /// The reading of the lease clock right after `extend_leases` last set it back.
     reprieved: Deadline,
-    /// The [offset](Clocks::offset_ms) of the confirmed date until `confirms_at`. It never exceeds that of the date.
+    /// The [offset](Clocks::offset_ms) from the elapsed time to the date that is used for deleting expired data, until
+    /// a jump of the wall clock is accepted at `confirms_at`. It never exceeds the wall clock's own offset.
     confirmed_offset_ms: i64,
     confirms_at: Elapsed,
 }
 
 impl Timeline {
-    /// Returns both clocks of the last batch.
+    /// Returns the wall-clock date and the monotonic elapsed time of the last event batch.
     pub fn now(&self) -> Clocks {
         self.now
     }
 
-    /// Returns the lease clock at a date, unless there is another outage or jump before then.
+    /// Returns what the lease clock, which stops during the hub's outages, reads at the date `at`. This assumes that
+    /// there is no further outage or jump of the wall clock before then.
     pub(crate) fn deadline(&self, at: Timestamp) -> Deadline {
         Deadline(self.now.elapsed_at(at).0.saturating_sub(self.stopped_ms))
     }
@@ -98,7 +100,8 @@ impl Timeline {
         if self.is_paused && at > self.now.at { None } else { Some(at) }
     }
 
-    /// Returns the confirmed date at the date `at`.
+    /// Returns the date to use for deleting expired data when the wall clock reads `at`. That is `at` itself, except
+    /// that a jump forward within the last hour is ignored, so that a wrong clock deletes nothing early.
     pub fn confirmed(&self, at: Timestamp) -> Timestamp {
         let elapsed = self.now.elapsed_at(at);
         if elapsed >= self.confirms_at {
@@ -107,15 +110,17 @@ impl Timeline {
         Timestamp(elapsed.0.saturating_add_signed(self.confirmed_offset_ms))
     }
 
-    /// Returns the date at which the confirmed date reaches `expiry`.
+    /// Returns the wall-clock date from which data that expires at `expiry` may be deleted. That is later than `expiry`
+    /// if a recent jump forward of the wall clock has not been accepted yet.
     pub fn confirmation_of(&self, expiry: Timestamp) -> Timestamp {
         let by_old_date = Elapsed(expiry.0.saturating_sub_signed(self.confirmed_offset_ms));
         self.now.date_of(by_old_date.min(self.confirms_at)).max(expiry)
     }
 
-    /// Moves on to the clocks of a new batch.
+    /// Advances the timeline to `now`, the date and the elapsed time of a new event batch.
     ///
-    /// A leader discards a batch that stays empty, so without a jump, two steps have the same outcome as one.
+    /// Unless the wall clock has jumped, advancing in two steps has the same outcome as advancing in one. This matters
+    /// because a leader discards a batch that stays empty.
     pub(crate) fn advance(&mut self, now: Clocks) {
         assert!(now.elapsed >= self.now.elapsed, "the elapsed time must not go backwards");
         // An offset is the date minus the elapsed time, so it changes only when the wall clock jumps.
@@ -145,7 +150,8 @@ impl Timeline {
         self.recorded = self.now.elapsed;
     }
 
-    /// Takes the time since the last batch off the lease clock, because the cluster may have had no leader since.
+    /// Extends all leases by the time since the last event batch, because the cluster may have had no leader during
+    /// that time.
     pub(crate) fn skip_outage(&mut self) {
         if !self.is_paused {
             self.stopped_ms += self.now.elapsed.since(self.recorded).0;
@@ -163,10 +169,11 @@ impl Timeline {
         self.is_paused = false;
     }
 
-    /// Sets the lease clock back, for the time that it takes to notice an outage and to reconnect.
+    /// Extends all leases by setting their clock back, to make up for the time that it takes to notice an outage and to
+    /// reconnect.
     ///
-    /// This undoes at most half of what has run since the last extension, so the leases of a dead agent end however
-    /// often the leader stalls.
+    /// The clock goes back by at most half of the time that it has run since the last extension, so the leases of a
+    /// dead agent expire however often the leader stalls.
     fn extend_leases(&mut self) {
         let run_ms = self.deadline(self.now.at).0.saturating_sub(self.reprieved.0);
         self.stopped_ms += (run_ms / 2).min(EXTENSION_MS_MAX);

@@ -12,7 +12,7 @@ pub struct Barrier {
     pub release: String,
 }
 
-/// The end of the previous format's part of the log.
+/// Where the log ended in the previous version of the data format, before the cluster was upgraded.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PreviousFormat {
     pub format: u8,
@@ -23,7 +23,8 @@ pub struct PreviousFormat {
     pub at: Timestamp,
 }
 
-/// The formats and releases of a cluster.
+/// Which version of the log and state format a cluster uses, which software release it runs, and how far an upgrade has
+/// got.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Versions {
     format: u8,
@@ -39,7 +40,7 @@ impl Default for Versions {
 }
 
 impl Versions {
-    /// Returns the format of the state, which is also that of the next batch.
+    /// Returns the version of the state's data format. The next event batch is written in the same format.
     pub fn format(&self) -> u8 {
         self.format
     }
@@ -49,7 +50,8 @@ impl Versions {
         &self.release
     }
 
-    /// Returns the barrier, if the state is waiting to be imported by the next format.
+    /// Returns the `upgrade.started` event if an upgrade is under way: the log in the old format has ended, and the
+    /// state has yet to be converted to the new format.
     pub fn barrier(&self) -> Option<&Barrier> {
         self.barrier.as_ref()
     }
@@ -64,7 +66,8 @@ impl Versions {
         EventIndex(self.previous().map_or(0, |previous| previous.last.0) + 1)
     }
 
-    /// Returns the record of the import if the log, which ends at `last`, has no batch of this format yet.
+    /// Returns the event that records an upgrade to a new format, if that event still has to be written: the state has
+    /// been converted, but the log, whose last event is `last`, has no batch in the new format yet.
     pub(crate) fn unrecorded_import(&self, last: EventIndex) -> Option<ClusterUpgraded> {
         let previous = self.previous().filter(|previous| previous.last == last)?;
         Some(ClusterUpgraded { previous_format: previous.format, format: self.format })

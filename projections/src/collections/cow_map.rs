@@ -22,7 +22,7 @@ use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 use core::sync::atomic::{AtomicU64, Ordering};
 use forge_event::Digest;
-use range::{Range, ShardPosition};
+use range::{Position, Range};
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -39,14 +39,15 @@ struct Items<K, V> {
     values: Vec<V>,
 }
 
-/// A bound on the values of a chunk, which lets a [search](CowMap::search) skip all of them at once.
+/// A summary of all values in one chunk of a map, such as their minimum. It lets a [search](CowMap::search) skip the
+/// whole chunk if none of its values can match.
 pub(crate) trait Bound<V>: Copy {
     fn of(value: &V) -> Self;
 
     /// Returns a bound that covers every value that `self` or `other` covers.
     fn merge(self, other: Self) -> Self;
 
-    /// Returns a bound on all of `values`, or `None` if there is none.
+    /// Returns a bound that covers all of `values`, or `None` if `values` is empty or the map keeps no bounds.
     fn of_all(values: &[V]) -> Option<Self> {
         values.iter().map(Self::of).reduce(Self::merge)
     }
@@ -68,7 +69,8 @@ struct Chunk<K, V, S> {
     /// A bound on the chunk's values, or `None` if a value may have been changed in place.
     bound: Option<S>,
     items: Arc<Items<K, V>>,
-    /// Cached digests of the groups that start in this chunk; `None` after a write.
+    /// The cached digests of the groups (runs of items that are hashed together) that start in this chunk. `None` after
+    /// a write.
     groups: Option<Arc<[Digest]>>,
 }
 
@@ -95,8 +97,8 @@ pub(crate) struct CowMap<K, V, S = ()> {
     last_found: Hint,
 }
 
-/// The chunk and item where the last search ended, because one event looks up the same few keys many times. It may be
-/// stale, so the key found there is always compared.
+/// Remembers the chunk and the item at which the last lookup ended, because one event looks up the same few keys many
+/// times. The position may be stale, so the key found there is always compared with the wanted key.
 #[derive(Default, Debug)]
 struct Hint(AtomicU64);
 
@@ -366,11 +368,11 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     }
 
     /// Returns the position of the first item whose key is at least `key`.
-    fn position_of(&self, key: &K) -> ShardPosition {
+    fn position_of(&self, key: &K) -> Position {
         let chunk = self.chunk_of(key);
-        let Some(found) = self.chunks.get(chunk) else { return ShardPosition::start_of(0) };
+        let Some(found) = self.chunks.get(chunk) else { return Position::start_of(0) };
         let (Ok(item) | Err(item)) = found.items.keys.binary_search(key);
-        if item < found.len() { ShardPosition { chunk, item } } else { ShardPosition::start_of(chunk + 1) }
+        if item < found.len() { Position { chunk, item } } else { Position::start_of(chunk + 1) }
     }
 
     /// Returns the items in `range` that `may_match`, in ascending order.
@@ -431,7 +433,7 @@ impl<A: Ord + Copy, B: Ord + Clone + Default, V: Clone, S: Bound<V>> CowMap<(A, 
     }
 }
 
-/// A sequence of key-value pairs in ascending order.
+/// Serializes the map as a sequence of key-value pairs in ascending order.
 impl<K: Serialize, V: Serialize, S> Serialize for CowMap<K, V, S> {
     fn serialize<W: Serializer>(&self, serializer: W) -> Result<W::Ok, W::Error> {
         let mut sequence = serializer.serialize_seq(Some(self.len as usize))?;

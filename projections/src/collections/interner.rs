@@ -8,8 +8,10 @@ use alloc::vec::Vec;
 use core::ops::Index;
 use serde::{Deserialize, Serialize};
 
-/// Numbers distinct values from 0. An unreferenced value is kept until a new one needs its slot, so the table is
-/// bounded by the number of values in use at one time. Clones of the table share the values.
+/// A table that stores each distinct value once, and identifies it by a number from 0.
+///
+/// A value that nothing refers to is kept until a new value needs its slot, so the table is bounded by the number of
+/// values in use at one time. Clones of the table share the values.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Interner<T>(Vec<(Arc<T>, u64)>);
 

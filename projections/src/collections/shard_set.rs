@@ -8,7 +8,7 @@ use super::CowMap;
 use forge_event::{Run, Runs, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// A set of shards, stored as the first and last shard of each run. Invariant: no run touches another.
+/// A set of shards, stored as runs (ranges of consecutive shards). Invariant: no two runs overlap or are adjacent.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct ShardSet(CowMap<ShardIndex, ShardIndex>);
 

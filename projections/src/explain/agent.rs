@@ -23,17 +23,23 @@ impl Explainer<'_> {
         // Add the projects in which other agents have outvoted this one. A client is not told which they are.
         for (project, outvoted) in self.scheduler.fleet().outvotes(id) {
             if !audience.sees_agents() {
-                why.headline += ". It was outvoted in a project, and gets only verified work there";
+                why.headline += ". It was outvoted in a project (other agents agreed on a different result), and gets \
+                    only verified work there";
                 break;
             }
             let name = &self.tenants[project].name;
-            why.headline += &format!(". It was outvoted in {}, and gets only verified work of `{name}`", outvoted.job);
+            why.headline += &format!(
+                ". It was outvoted in {} (other agents agreed on a different result), and gets only verified work of \
+                 project `{name}`",
+                outvoted.job
+            );
             why.suggestions.push(Remedy::ClearAgent(name.clone(), Some(id)));
         }
         Some(self.explanation(id, self.agent_state(id).name(), why))
     }
 
-    /// Describes the agent's last change of trust level, or returns `None` if it has never changed.
+    /// Returns a clause that says why the agent's trust level last changed, for example why it was quarantined. Returns
+    /// `None` if the level has never changed or the reason is unknown.
     pub fn trust_level(&self, id: AgentId) -> Option<String> {
         let reputation = self.verification.trust().get(id)?;
         let change = reputation.changed.as_ref()?;
@@ -54,7 +60,9 @@ impl Explainer<'_> {
             (TrustReason::Outvoted | TrustReason::Refuted, Some((event, shard))) => {
                 format!("other agents recomputed {shard} and returned a different result (event {event})")
             }
-            (TrustReason::InvalidResult, _) => "one of its results failed the hub's structural checks".into(),
+            (TrustReason::InvalidResult, _) => {
+                "one of its results was malformed and failed the hub's structural checks".into()
+            }
             (TrustReason::Outvoted | TrustReason::Refuted, None) => {
                 "other agents recomputed one of its shards and returned a different result".into()
             }
@@ -76,7 +84,8 @@ impl Explainer<'_> {
         })
     }
 
-    /// Explains a lease limit that comes from the agent's trust level, if one applies.
+    /// Explains why an agent that is quarantined or on probation may hold only a few leases, or none. Returns `None` if
+    /// its trust level is not what limits it.
     fn why_limited_agent(&self, id: AgentId) -> Option<Why> {
         let reputation = &self.verification.trust()[id];
         let record = &self.scheduler.fleet()[id];
@@ -119,7 +128,11 @@ impl Explainer<'_> {
             return Why::new(Reason::Removed, since, format!("The agent was removed because {why}"));
         }
         if let Some(reason) = &agent.incompatibility {
-            return Why::new(Reason::Incompatible, None, format!("The agent was last rejected because {reason}"));
+            return Why::new(
+                Reason::Incompatible,
+                None,
+                format!("The agent's last connection was rejected because {reason}"),
+            );
         }
         let Some(session) = agent.session else {
             let Some(lost) = agent.lost else {
@@ -129,7 +142,11 @@ impl Explainer<'_> {
                 None => "The agent is offline and holds no leases".into(),
                 // A deadline never passes while the lease clock is paused for an outage.
                 Some(earliest_deadline) if self.cluster.timeline().passes_at(earliest_deadline).is_none() => {
-                    format!("The agent is offline and holds {} leases, which are paused", record.leases)
+                    format!(
+                        "The agent is offline and holds {} leases, which are paused and cannot expire while the hub \
+                         waits for its agents to reconnect",
+                        record.leases
+                    )
                 }
                 Some(earliest_deadline) => format!(
                     "The agent is offline and holds {} leases; the first will be revoked in {}",
@@ -149,7 +166,8 @@ impl Explainer<'_> {
             let cause = match &agent.drain {
                 Some(drain) => {
                     let reason = drain.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-                    format!("An operator drained it{reason}")
+                    let who = if drain.is_by_provider { "Its provider" } else { "An operator" };
+                    format!("{who} drained it{reason}")
                 }
                 // The agent does not tell the hub why it drains.
                 None => "It is shutting down or cannot use its data directory; its log says which".into(),
@@ -207,8 +225,8 @@ impl Explainer<'_> {
             let next = self.scheduler.work(*job).and_then(JobWork::next_shard);
             next.is_some_and(|shard| objections(self.0, (*job, shard), &demand_of(*job))(id).is_some())
         };
-        // A lease is set aside while its agent builds the job's software.
-        let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
+        // A lease is parked while its agent builds the job's software.
+        let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.parked.is_empty());
         let (code, headline) = match (pending.len(), matching.len()) {
             _ if builds_any && matching.iter().all(is_building) => {
                 (Reason::BuildingSoftware, "The agent is building software for the tasks that it will run".into())
@@ -262,7 +280,8 @@ impl Explainer<'_> {
     }
 }
 
-/// Returns a sentence to append if the agent has reservations.
+/// Returns a sentence, to be appended to a headline, about the resources that the agent's shards have reserved. It is
+/// empty if they have reserved none.
 fn reservations(agent: &FleetAgent) -> String {
     match agent.reserved {
         Resources::NONE => String::new(),

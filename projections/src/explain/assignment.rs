@@ -16,38 +16,39 @@ use forge_event::{AgentId, Event, EventBatch, EventIndex, JobId, Role, ShardAssi
 /// Why shards went to an agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AssignmentExplanation {
-    /// The agent that the scheduler has chosen when it decided again.
+    /// The agent that the scheduler chose when the decision was replayed for this explanation.
     pub agent: AgentId,
-    /// Why the job was served at that moment. Capitalised, and without a final full stop.
+    /// A sentence that says why this job was the next to get an agent. It is capitalised, and has no final full stop.
     pub why_job: String,
-    /// Why it got that agent, in the same form.
+    /// A sentence that says why the shards went to this agent. It is capitalised, and has no final full stop.
     pub why_agent: String,
     /// The agents that the scheduler compared, starting with the chosen one.
     pub compared: Vec<ComparedAgent>,
-    /// The reasons that ruled out the other agents, each with their number, the most common first.
+    /// The reasons that ruled out the agents that were not compared, each with its number of agents, most common first.
     pub others: Vec<(String, u64)>,
-    /// What became of the agent that was asked about, if one was.
+    /// If the caller asked about a particular agent, why that agent did or did not get the shards.
     pub asked: Option<String>,
 }
 
 /// One of the agents that the scheduler compared.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ComparedAgent {
-    /// `None` if the audience may not see agents, unless this is the chosen one.
+    /// The agent's ID. It is `None` if the caller may not see agents, except that the chosen agent is always named.
     pub id: Option<AgentId>,
     pub verdict: &'static str,
-    /// `None` if the scheduler did not need it.
+    /// The agent's expected time to deliver the result, by which agents are compared. `None` if the scheduler did not
+    /// have to compute it.
     pub cost: Option<Cost>,
 }
 
 /// Why an assignment cannot be explained.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Unexplained {
-    #[error("the event is not an assignment")]
+    #[error("the event is not an assignment (`shard.assigned`)")]
     NotAnAssignment,
-    #[error("the assignment was decided by another version of the scheduler's rules")]
+    #[error("the assignment was decided by another version of the scheduler's rules, which this release cannot replay")]
     OtherRules,
-    #[error("the scheduler's rules do not lead to the assignment that is in the log")]
+    #[error("replaying the scheduler's rules does not reproduce the assignment that is in the log")]
     Diverged,
 }
 
@@ -55,7 +56,8 @@ pub enum Unexplained {
 /// an agent that the caller wants to know about.
 ///
 /// # Errors
-/// [`Unexplained`], rather than a reason that the scheduler may not have had.
+/// [`Unexplained`] if the event is not an assignment, or if replaying the batch cannot reproduce it. The function never
+/// guesses at the scheduler's reasons.
 pub fn assignment(
     before: &World,
     (batch, index): (&EventBatch, EventIndex),
@@ -92,23 +94,34 @@ pub fn assignment(
 fn why_job(findings: &Findings, assigned: &ShardAssigned) -> String {
     let mut reason = String::from(match (findings.turn, assigned.role) {
         (Some(Turn::Queue), _) => place_in_queue(&findings.world, assigned.job),
-        (Some(Turn::BelowShare), _) => "Its owner was below their fair share, and so went ahead of the queue",
-        (Some(Turn::RoomWasMade), _) => "Other tasks had been preempted to make room for it",
-        (Some(Turn::WarmWorkers), _) => "It had just freed these CPUs, and kept them because its workers were warm",
-        (None, Role::Work) => "Its agent had reconnected, and was still running this attempt",
-        (None, Role::Speculative) => "An earlier attempt was slow, and a speculative one goes ahead of new work",
-        (None, _) => "A result had to be checked, which goes ahead of new work",
+        (Some(Turn::BelowShare), _) => {
+            "The job's owner was using less than their fair share of the agents, so the job went ahead of the queue"
+        }
+        (Some(Turn::RoomWasMade), _) => "Other tasks had been preempted to make room for this job",
+        (Some(Turn::WarmWorkers), _) => {
+            "The job had just freed these CPUs, and kept them because its Python worker processes were still running \
+             there"
+        }
+        (None, Role::Work) => "The agent had reconnected and was still running this attempt, so it got its lease back",
+        (None, Role::Speculative) => {
+            "An earlier attempt was slow, so a second (speculative) attempt was started, which goes ahead of new work"
+        }
+        (None, _) => {
+            "One of the job's results had to be checked by another agent, and such checks go ahead of new work"
+        }
     });
     if findings.is_backfill {
-        reason += ". The agent was being kept free for larger work, which this could not delay (backfill)";
+        reason +=
+            ". The agent was being kept free for larger work, but this assignment could not delay that work (backfill)";
     }
     reason
 }
 
-/// Says on which level of the queue a job has come before its closest competitor.
+/// Returns a sentence that says why a job came before the next waiting job: because of its project's turn, its owner's
+/// turn within the project, or its turn among its owner's jobs.
 fn place_in_queue(world: &World, job: JobId) -> &'static str {
     let queue = world.scheduler.queue();
-    let Some(own) = queue.position_of(job) else { return "It was next in the queue" };
+    let Some(own) = queue.position_of(job) else { return "The job was next in the queue" };
     let classes = queue.requirement_classes().referenced();
     let first_other_of = |class| {
         let mut passed = Passed::default();
@@ -122,12 +135,16 @@ fn place_in_queue(world: &World, job: JobId) -> &'static str {
     };
     match classes.filter_map(first_other_of).min() {
         None => "No other job was waiting",
-        Some(other) if other < own => "The work that was ahead of it in the queue could not start",
-        Some(other) if other.project != own.project => "It was first in the queue, because it was its project's turn",
-        Some(other) if other.owner != own.owner => {
-            "It was first in the queue, because it was its owner's turn within the project"
+        Some(other) if other < own => "The work that was ahead of this job in the queue could not start",
+        Some(other) if other.project != own.project => {
+            "The job was first in the queue, because it was its project's turn"
         }
-        Some(_) => "It was first in the queue, because it was its turn among its owner's jobs, by priority and age",
+        Some(other) if other.owner != own.owner => {
+            "The job was first in the queue, because it was its owner's turn within the project"
+        }
+        Some(_) => {
+            "The job was first in the queue, because it was its turn among its owner's jobs, by priority and age"
+        }
     }
 }
 
@@ -136,18 +153,25 @@ fn why_agent(placement: Option<&Placement>, role: Role) -> &'static str {
         return if role.is_work() {
             "An interrupted attempt can only go back to the agent that is running it"
         } else {
-            "The agent was independent of the one whose result it checks, and had room"
+            "The agent had free capacity, and was independent of the agent whose result it had to check"
         };
     };
     let costed_count = candidates.iter().filter(|(_, comparison)| matches!(comparison, Comparison::Costed(_))).count();
     match preference {
         Some(Preference::Prepared) => "The agent had built the task's software, or the task was being moved to it",
-        Some(Preference::StaysLonger) => "The agent with the lowest cost would have shut down too soon for the task",
-        Some(Preference::Anchor) => "The agent was an idle anchor, whose result needs no confirmation",
-        None if costed_count > 0 => "The agent had the lowest cost among those that were compared",
-        None if candidates.len() > 1 => "The other candidates were kept for other work",
+        Some(Preference::StaysLonger) => {
+            "The agent with the lowest cost (expected time to a result) would have shut down too soon for the task"
+        }
+        Some(Preference::Anchor) => {
+            "The agent was an idle anchor (an agent that the operator trusts), whose result needs no confirmation"
+        }
+        None if costed_count > 0 => {
+            "The agent had the lowest cost (expected time to a result) among the agents that were compared"
+        }
+        None if candidates.len() > 1 => "The other suitable agents were being kept for other work",
         None if others.keys().any(|reason| reason.starts_with(crate::scheduler::OUTRANKED)) => {
-            "The agent had the best rank among those that could take the work"
+            "The agent had the best rank among the agents that could take the work, judged by backlog, speed, \
+             reliability, distance and load"
         }
         None => "No other agent could take the work",
     }
@@ -162,7 +186,7 @@ fn compared_agents(placement: &Placement) -> Vec<ComparedAgent> {
             (Comparison::Dropped(Dropped::HasGpus), _) => "kept for work that needs its GPUs",
             (Comparison::Dropped(Dropped::IsPooled), _) => "left idle, so that its pool can shut it down",
             (_, Some(Preference::StaysLonger)) => "shuts down too soon, or costs more",
-            (_, Some(Preference::Anchor)) => "not the first idle anchor",
+            (_, Some(Preference::Anchor)) => "an idle anchor (trusted agent) was preferred",
             (Comparison::Costed(cost), _) if chosen_cost.is_some_and(|best| best.total_ns() == cost.total_ns()) => {
                 "equal cost, but a worse rank"
             }

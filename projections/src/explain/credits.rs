@@ -8,7 +8,7 @@ use alloc::format;
 use forge_event::{Credits, JobId};
 
 impl Explainer<'_> {
-    /// Explains a job whose next stage or task has not been funded.
+    /// Explains a job that is waiting because the credits for its next stage or task have not been reserved yet.
     pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
         let first_unfunded = self.jobs.first_unfunded(job.project());
@@ -19,7 +19,10 @@ impl Explainer<'_> {
                 let verb = if job.funding.is_some() { "continue" } else { "be admitted" };
                 let headline = match job.running_count() {
                     0 => format!("The job cannot {verb} yet: {}", message::of_job(id, &failure)),
-                    count => format!("The job cannot run more than {count} at once: {}", message::of_job(id, &failure)),
+                    count => format!(
+                        "The job cannot run more than {count} of its tasks at once: {}",
+                        message::of_job(id, &failure)
+                    ),
                 };
                 let mut why = Why::new(Reason::WaitingForCredits, since, headline);
                 let project = job.project();
@@ -38,7 +41,7 @@ impl Explainer<'_> {
                 Why::new(
                     Reason::WaitingForCredits,
                     since,
-                    format!("Waiting for credits behind {first_unfunded} of the same project"),
+                    format!("Waiting for credits behind {first_unfunded} of the same project, which is funded first"),
                 )
             }
             Ok(cost) => {

@@ -21,17 +21,19 @@ use forge_event::{AgentId, ShardId};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Readiness {
     Ready,
-    /// The agent has the capacity, but the rules object to it.
+    /// The agent has the capacity, but a scheduling rule keeps this shard away from it, for example because the agent
+    /// has just failed the shard.
     Avoided,
     /// The agent has no free capacity.
     Full,
 }
 
 impl Explainer<'_> {
-    /// Completes the explanation of a pending shard with the funnel, a list of agents, and requirements to relax.
+    /// Adds three things to the explanation of a waiting shard: the *funnel* (how many agents remain after each of the
+    /// shard's requirements), a list of agents, and suggestions for requirements to relax.
     ///
-    /// These take a scan of all agents, and show which of them meet the shard's requirements. They are left out if the
-    /// shard waits for a reason that has nothing to do with its requirements.
+    /// These details take a scan of all agents. They are left out if the shard waits for a reason that has nothing to
+    /// do with its requirements.
     pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, audience: Audience) {
         use Reason::*;
         let job = &self.jobs[id.job];
@@ -53,7 +55,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// Adds who is using the agents that a shard waits for, how long that can take, and whether preemption would help.
+    /// Adds to the explanation of a shard that waits for busy agents: who is using those agents, when the shard should
+    /// start at the latest, and whether preempting other tasks would help.
     fn add_outlook(&self, why: &mut Why, id: ShardId, demand: &Demand) {
         if self.are_gpus_fragmented(demand) {
             why.headline += super::FRAGMENTED_GPUS;
@@ -66,16 +69,16 @@ impl Explainer<'_> {
         why.latest_start = self.latest_start(id.job);
         let last_attempt = work.history(id.shard).reports.including_excused().iter().map(|report| &report.ended);
         if last_attempt.max_by_key(|ended| ended.lease.attempt).is_some_and(|ended| ended.reason == PreemptedForShare) {
-            why.headline += ". The task was preempted so that someone else could have their fair share";
+            why.headline += ". The task was preempted so that someone else could have their fair share of the agents";
         }
         let preemptions = self.scheduler.preemptions();
         if preemptions.orders().any(|(_, order)| order.for_job == id.job) {
             why.headline += ". Other tasks are being stopped to make room for it";
         } else if could_make_room(self, id.job) {
-            why.headline += ". The job's owner is below their fair share";
+            why.headline += ". The job's owner is below their fair share of the agents";
             match preemptions.after {
                 Some(after) => {
-                    why.headline += &format!(", so other tasks are stopped once it has waited {}", span(after.0))
+                    why.headline += &format!(", so other tasks are stopped once the job has waited {}", span(after.0))
                 }
                 None => why.suggestions.push(Remedy::EnablePreemption),
             }
@@ -89,7 +92,8 @@ impl Explainer<'_> {
         demand.required.gpu.is_some() && self.agents.connected().any(is_fragmented)
     }
 
-    /// Counts the agents that remain after each successive filter, and lists those that get furthest.
+    /// Applies a shard's requirements to all agents as a series of filters. Returns how many agents remain after each
+    /// filter, and a description of the agents that pass the most filters.
     fn funnel(&self, shard: ShardId, required: &Demand, audience: Audience) -> (Vec<Step>, Vec<AgentVerdict>) {
         let objection_to = objections(self.0, (shard.job, shard.shard), required);
         let conditions = self.scheduler.fleet().conditions_of(required);
@@ -170,7 +174,8 @@ impl Explainer<'_> {
         })
     }
 
-    /// Returns the index of the last filter that the agent passes.
+    /// Returns the index of the last filter that the agent passes, in this order: enrolled, connected, each of the
+    /// `conditions`, not draining, not avoided for this shard, and having a free CPU.
     fn last_passed_filter(
         &self,
         id: AgentId,
@@ -188,8 +193,11 @@ impl Explainer<'_> {
         1 + met_count + final_filters.into_iter().take_while(|passes| *passes).count()
     }
 
-    /// Describes an agent by the first filter that it fails. `last_passed` and `conditions_end` are indexes of filters;
-    /// those from `conditions_end` on test for draining, an objection and a free CPU.
+    /// Describes an agent by the first filter that keeps it from getting a shard, such as being offline or busy.
+    ///
+    /// `last_passed` and `conditions_end` are indexes into the list of filters. The three filters from `conditions_end`
+    /// on test whether the agent is draining, whether the scheduler avoids it for this shard, and whether it has a free
+    /// CPU.
     fn agent_verdict(
         &self,
         id: AgentId,

@@ -67,11 +67,15 @@ impl Explainer<'_> {
         why
     }
 
-    /// Returns why a job is recalled and what to do about it, or `None` if it is not recalled.
+    /// If a finished job's results are in doubt (*recalled*), because they depend on an agent that has since been found
+    /// wrong, returns the reason and what the user can do. Returns `None` otherwise.
     pub fn recall(&self, id: JobId, job: &Job) -> Option<(String, Remedy)> {
         self.verification.recalled_at(job)?;
         if let Some(source) = self.verification.recalled_source(job.project(), job.input_contributions()) {
-            return Some((format!("its inputs come from the recalled job {source}"), Remedy::RerunInput(source)));
+            return Some((
+                format!("its inputs come from the recalled job {source}, whose results may be wrong"),
+                Remedy::RerunInput(source),
+            ));
         }
         let reason = if job.has_tasks() {
             "it contains results from a machine that was later outvoted or removed as dishonest"
@@ -81,8 +85,9 @@ impl Explainer<'_> {
         Some((reason.into(), Remedy::Rerun(id)))
     }
 
-    /// Returns a sentence to append to the reason why a job waits or has failed, if the job has to do without suitable
-    /// agents because they were outvoted. Otherwise the text is empty.
+    /// Returns a sentence about suitable agents that may not run this job, because other agents have outvoted one of
+    /// their results. It is appended to the reason why the job waits or has failed, and is empty if there are no such
+    /// agents.
     pub fn note_on_restrictions(&self, job: &Job) -> String {
         let is_affected = match &job.error {
             Some(failure) => matches!(failure, Failure::Tasks { .. } | Failure::TasksNotStarted { .. }),
@@ -91,8 +96,13 @@ impl Explainer<'_> {
         let Some(stage) = job.stages.first().filter(|_| is_affected) else { return String::new() };
         match self.scheduler.fleet().restricted_count(&stage.demand) {
             0 => String::new(),
-            1 => ". 1 suitable agent was outvoted, and gets only verified work".into(),
-            count => format!(". {count} suitable agents were outvoted, and get only verified work"),
+            1 => ". 1 suitable agent was outvoted (other agents agreed on a different result), and gets only verified \
+                work"
+                .into(),
+            count => format!(
+                ". {count} suitable agents were outvoted (other agents agreed on different results), and get only \
+                 verified work"
+            ),
         }
     }
 
@@ -105,18 +115,22 @@ impl Explainer<'_> {
         }
         // The lineage lists the agents on whose results the job builds. A full list may have left some out.
         if job.lineage.reused.is_full() || job.lineage.inputs.is_full() {
-            why.headline += ". It builds on the results of so many machines that a recall may not reach it";
+            why.headline += ". It builds on the results of too many machines to track, so it may not be flagged if one \
+                of them is later proven wrong";
         }
         if self.verification.of_job(id).is_unconfirmed {
-            why.headline += ". Its result is unconfirmed: no anchor or second provider was available";
+            why.headline +=
+                ". Its result is unconfirmed: no anchor (trusted agent) or second provider was available to check it";
         }
         if job.withholds_results() {
-            why.headline += ". Its unverified results are withheld";
+            why.headline +=
+                ". Its unverified results are withheld, because the job ended before verification was complete";
         }
         match job.wrong_result_count {
             0 => {}
             _ if job.task_verification().is_some_and(|verification| !verification.outvoted.is_empty()) => {
-                why.headline += ". The results of outvoted machines were discarded";
+                why.headline += ". The results of outvoted machines were discarded, because other machines agreed on \
+                    different results";
             }
             1 => why.headline += ". 1 wrong result was caught and discarded",
             count => why.headline += &format!(". {count} wrong results were caught and discarded"),
@@ -136,7 +150,8 @@ impl Explainer<'_> {
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
             1.. if awaits_agent => {
-                "All results are in; waiting for an anchor or another provider's agent to confirm them".into()
+                "All results are in; waiting for an anchor (trusted agent) or another provider's agent to confirm them"
+                    .into()
             }
             1 => "All results are in; waiting for 1 spot check".into(),
             _ => format!("All results are in; waiting for {count} spot checks"),
@@ -144,7 +159,8 @@ impl Explainer<'_> {
         Why::new(Reason::Verifying, since, headline)
     }
 
-    /// Returns a parenthesis about the job's attempts that are not computing, or nothing if there are none.
+    /// Returns a remark in parentheses that counts the job's attempts which are building software, fetching inputs or
+    /// delivering results. It is empty if there are none.
     fn phases(&self, id: JobId) -> String {
         let in_phase =
             |phase| self.scheduler.attempts().of_job(id).filter(|(_, attempt)| attempt.phase == phase).count();
@@ -170,7 +186,10 @@ impl Explainer<'_> {
         let unit = unit_of(job);
         let phases = self.phases(id);
         if let count @ 1.. = self.awaiting_verdict_count(id) {
-            let headline = format!("The last tasks are running{phases}, apart from {count} that failed provisionally");
+            let headline = format!(
+                "The last tasks are running{phases}, apart from {count} that failed provisionally and will run again \
+                 if the agent was at fault"
+            );
             return Why::new(Reason::Leased, None, headline);
         }
         if leased_count > 0 {

@@ -33,8 +33,10 @@ use core::fmt::Display;
 use forge_event::{AgentId, Credits, EventIndex, LeaseId, ProviderId, ShardId, Timestamp};
 use message::describe;
 
-/// Appended to a headline where the totals suggest that a shard should fit.
-const FRAGMENTED_GPUS: &str = ". The free shares are on different GPUs, and cannot be combined";
+/// A sentence to append to a headline when an agent has enough free GPU capacity for a shard in total, but that
+/// capacity is spread over several GPUs.
+const FRAGMENTED_GPUS: &str =
+    ". The free shares are on different GPUs, and cannot be combined to give one shard the GPU capacity that it needs";
 
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
@@ -43,12 +45,12 @@ const NAMED_DEPENDENCIES_MAX: usize = 3;
 /// Maximum number of relaxed requirements that are evaluated for suggestions.
 const SUGGESTIONS_MAX: usize = 8;
 
-/// Who an answer is for.
+/// Who an explanation is for, which determines how much it may reveal about agents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Audience {
-    /// The answer names no agent, and does not reveal which results are being spot-checked.
+    /// A client, to whom an explanation names no agent, and does not reveal which results are being spot-checked.
     Client,
-    /// Someone who may inspect agents.
+    /// An operator, or anyone else who may inspect agents.
     Operator,
 }
 
@@ -90,8 +92,9 @@ pub struct Cost {
     pub planned: Credits,
     /// Upper bound on the total cost. `None` for an unfinished job with several stages and no credit limit.
     pub max: Option<Credits>,
-    /// Whether the job has tasks. An unfinished one then has no price, and `planned` is what it has spent and reserved.
-    /// For one task, `planned` and `max` are what an attempt costs if it reaches the time limit.
+    /// Whether the job consists of tasks, which are charged by their run time. Such a job has no price until it
+    /// finishes, so `planned` is what it has spent and reserved so far. For a single task, `planned` and `max` are what
+    /// an attempt costs if it reaches the time limit.
     pub is_metered: bool,
 }
 
@@ -114,7 +117,8 @@ pub struct Explanation {
     pub suggestions: Vec<Remedy>,
     /// If a shard waits because its agents are busy, who is using them. The caller decides who may be named.
     pub holders: Vec<Holder>,
-    /// In that case, when the job's next shard should start at the latest, if that can be told.
+    /// If a shard waits because its agents are busy, when the job's next shard should start at the latest. `None` if
+    /// that cannot be estimated.
     pub latest_start: Option<Timestamp>,
     /// `None` for agents and for jobs that have not been planned yet.
     pub cost: Option<Cost>,
@@ -167,7 +171,8 @@ impl Explainer<'_> {
     }
 }
 
-/// The parts of an [`Explanation`] that depend on the reason.
+/// The reason why a job, shard or agent is in its current state, with a headline and suggestions. An [`Explanation`] is
+/// built from it.
 #[derive(Clone, Debug)]
 pub struct Why {
     pub code: Reason,

@@ -21,7 +21,8 @@ impl Explainer<'_> {
 
     /// Returns an outage while leases are paused because the hub has lost contact with all agents.
     pub fn network_outage(&self) -> Option<Outage> {
-        let text = "The hub has lost touch with its agents; they keep their work while it waits for them to return";
+        let text =
+            "The hub has lost touch with its agents; they keep their leases while the hub waits for them to reconnect";
         Some(Outage { reason: Reason::WaitingForAgents, since: self.agents.losses().paused_by()?, text })
     }
 

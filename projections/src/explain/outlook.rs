@@ -13,17 +13,20 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use forge_event::{AgentId, DurationMs, Elapsed, JobId, ProjectId, Resources, ShardId, Timestamp, UserId};
 
-/// The estimate uses only this many agents: those on which the shard could start first.
+/// The estimate of a waiting shard's start time considers only this many agents: those on which the shard could start
+/// first.
 const AGENTS_MAX: usize = 32;
-/// There is no estimate if more shards than this would go first.
+/// A waiting shard's start time is not estimated if more shards than this are ahead of it in the queue.
 const SHARDS_AHEAD_MAX: usize = 256;
-/// Nor is there one if waiting jobs of more requirement classes than this need those agents. Each step visits them all.
+/// A waiting shard's start time is not estimated if the jobs that compete for its agents have more distinct sets of
+/// requirements (requirement classes) than this, because each step of the estimate visits every class.
 const CLASSES_MAX: usize = 64;
 
-/// What one person's running shards use of the agents that a waiting shard needs.
+/// The resources that one user's running shards occupy on the agents that a waiting shard needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Holder {
-    /// `None` for all spot checks together. To name their owner would reveal which agent is checking whose job.
+    /// The project and the user. `None` stands for all spot checks together, because naming their owner would reveal
+    /// which agent is checking whose job.
     pub person: Option<(ProjectId, UserId)>,
     pub resources: Resources,
 }
@@ -78,7 +81,8 @@ impl Explainer<'_> {
             let ahead = firsts.min_by_key(|(first, _)| *first).filter(|(first, _)| *first < own_position);
             let Some((first, passed)) = ahead else {
                 let (_, start) = self.earliest(&timetables, &demand)?;
-                // If it seems that the shard could start now, it waits for shards without a reservation or a known end.
+                // If the shard seems able to start now, the estimate is useless: the shard must be waiting for other
+                // shards that have no reservation or no known end.
                 return if start > self.elapsed() { Some(self.clocks().date_of(start)) } else { None };
             };
 
@@ -102,7 +106,8 @@ impl Explainer<'_> {
         None
     }
 
-    /// Returns the position of the timetable in which a shard can start first, and that start.
+    /// Returns the index in `timetables` of the agent on which a shard with this demand could start first, and that
+    /// start time. Returns `None` if none of the agents meets the demand.
     fn earliest(&self, timetables: &[(AgentId, Timetable)], demand: &Demand) -> Option<(usize, Elapsed)> {
         let suitable =
             timetables.iter().enumerate().filter(|(_, (agent, _))| self.scheduler.fleet().meets(*agent, demand));

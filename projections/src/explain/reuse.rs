@@ -1,4 +1,4 @@
-//! Says what a job has taken over from an earlier one, and why its other tasks run.
+//! Explains which task results a job has reused from an earlier job, and why its other tasks have to run again.
 
 use super::message;
 use crate::jobs::Job;

@@ -49,7 +49,8 @@ impl Explainer<'_> {
         };
         // `Pending` means that the task waits for a verdict on its result. It counts as accepted, so test it first.
         if matches!(work.state(id.shard), ShardState::Pending(_)) {
-            let headline = "The task has failed provisionally, and runs again if its agent turns out to be at fault";
+            let headline = "The task has failed provisionally, and runs again if its agent turns out to be at fault \
+                rather than its program";
             return ("queued", Why::new(Reason::AvoidingAgents, None, headline));
         }
         if work.is_accepted(id.shard) {
@@ -70,7 +71,7 @@ impl Explainer<'_> {
         self.add_funnel(&mut why, id, audience);
         if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
             let verdict = if job.has_tasks() { "outvoted or removed" } else { "proven wrong" };
-            why.headline += &format!(". Its previous result was recalled because an agent was {verdict}");
+            why.headline += &format!(". Its previous result was recalled (discarded) because an agent was {verdict}");
         }
         ("queued", why)
     }
@@ -79,14 +80,15 @@ impl Explainer<'_> {
         self.scheduler.leases().of_job(id.job).find(|(_, grant)| grant.shards.contains(id.shard))
     }
 
-    /// Explains a shard that `agent` holds under `grant`.
+    /// Explains a shard that is leased to `agent`. `grant` is the set of leases that the agent got in the same
+    /// assignment.
     fn why_leased(&self, agent: AgentId, shard: ShardIndex, grant: &Grant, audience: Audience) -> Why {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
         let who = if audience.sees_agents() { agent.to_string() } else { "an agent".to_string() };
         let term_left = time_left(self.at, self.cluster.time_of(grant.deadline));
-        // A lease is set aside while its agent builds the job's software.
+        // A lease is parked while its agent builds the job's software.
         let reservation = match grant.reserved {
-            _ if grant.set_aside.contains(shard) => ", and holds no CPU".to_string(),
+            _ if grant.parked.contains(shard) => ", and holds no CPU".to_string(),
             Resources::NONE => String::new(),
             reserved => format!(", with {} reserved", describe(reserved)),
         };

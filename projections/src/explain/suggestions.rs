@@ -9,10 +9,11 @@ use alloc::vec::Vec;
 use forge_event::Requirements;
 
 impl Explainer<'_> {
-    /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to
-    /// that in their `demand`.
+    /// Suggests requirements that the client could relax so that more agents qualify. Only the client's own
+    /// requirements (`required`) are considered, and not what the job's shards add to them in `demand`.
     ///
-    /// If there are matching agents and they are only busy, a change helps only if it finds one with room.
+    /// If some agents already qualify and are only busy, a change is suggested only if it would reach an agent with
+    /// free capacity.
     pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand) -> Vec<Remedy> {
         let mut candidates: Vec<(String, Demand)> = Vec::new();
         // Each candidate is a description of one change, and the demand after that change.

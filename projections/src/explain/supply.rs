@@ -15,21 +15,22 @@ use forge_event::{AgentId, DurationMs, EventIndex, JobId, ProjectId, ShardIndex}
 
 /// Maximum number of pools listed in an explanation.
 const POOLS_MAX: usize = 20;
-/// Maximum number of jobs whose objections one query looks for, because each may scan the agents. This covers the
-/// largest page of a list.
+/// Maximum number of jobs for which one query checks whether scheduling rules keep a shard away from the free agents,
+/// because each check may scan all agents. The limit covers the largest page of a job list.
 pub(super) const OBJECTION_SEARCHES_MAX: usize = 500;
 
-/// Who could run a shard, however busy they are.
+/// Whether any agent could run a shard, however busy it is now, or a pool could start such an agent.
 #[derive(Debug)]
 pub enum Supply {
     Missing(Why),
-    /// No agent can, but a pool can start a machine.
+    /// No connected agent can run the shard, but a pool can start a machine that could.
     Pool(Why),
     OneAgent,
     SeveralAgents,
 }
 
-/// The supplies found so far in one state, so that a query about many jobs scans the agents only once for each demand.
+/// Caches, for each set of requirements, whether any agent or pool could meet it. A query about many jobs then scans
+/// the agents only once for each set. The cache is valid for only one version of the state.
 #[derive(Debug, Default)]
 pub struct Supplies {
     found: BTreeMap<(ProjectId, Demand, DurationMs), Supply>,
@@ -37,7 +38,8 @@ pub struct Supplies {
 }
 
 impl Supplies {
-    /// Counts a search for objections, and returns whether the query can still afford it.
+    /// Counts one scan for rules that keep a shard away from free agents, and returns whether the query is still within
+    /// its limit on such scans.
     pub(super) fn admit_objection_search(&mut self) -> bool {
         self.objection_search_count += 1;
         self.objection_search_count <= OBJECTION_SEARCHES_MAX
@@ -55,10 +57,10 @@ impl Supplies {
 }
 
 impl Explainer<'_> {
-    /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if
-    /// any.
+    /// Returns the pools that `are_visible` accepts, each with the requirement that keeps the pool from running a
+    /// waiting shard, or with `None` if the pool could run it.
     ///
-    /// `shard` defaults to the job's next one. Returns nothing if the shard is not waiting for an agent.
+    /// `shard` defaults to the job's next shard. The list is empty if the shard is not waiting for an agent.
     pub fn pools(
         &self,
         id: JobId,
@@ -84,7 +86,8 @@ impl Explainer<'_> {
         pools
     }
 
-    /// Returns who could run a project's shard whose agent has to take work for at least `stay_min`.
+    /// Returns whether a connected agent, or else a pool, could run a project's shard with this demand. The agent must
+    /// go on accepting work for at least `stay_min`.
     pub fn supply(&self, project: ProjectId, demand: &Demand, stay_min: DurationMs) -> Supply {
         let is_usable = |id: &AgentId| {
             self.agents[*id].accepts_work() && self.scheduler.fleet()[*id].stays_for(stay_min, self.elapsed())
@@ -158,7 +161,7 @@ impl Explainer<'_> {
         };
         let headline = match requirement {
             Some(requirement) => format!("No connected agent matches {requirement}"),
-            None => format!("No connected agent may run it: {detail}"),
+            None => format!("No connected agent may run the job: {detail}"),
         };
         Why::new(Reason::NoMatchingAgent, None, headline).suggesting(remedies)
     }

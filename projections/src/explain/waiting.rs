@@ -98,11 +98,12 @@ impl Explainer<'_> {
             return Some(why);
         }
         if job.running_count() == 0 && self.awaiting_verdict_count(id) > 0 {
-            let headline = "Waiting for a task that has failed provisionally to run on another agent";
+            let headline = "Waiting for a task that has failed provisionally to run on another agent, to find out \
+                whether the task or its agent was at fault";
             return Some(Why::new(Reason::AvoidingAgents, None, headline));
         }
         if job.accepts_tasks() && job.folded_count == job.shard_count {
-            let headline = "All tasks so far have finished, and the job is open for more";
+            let headline = "All tasks so far have finished, and the job is open for more tasks to be added";
             return Some(Why::new(Reason::AwaitingTasks, job.updated, headline).suggesting([Remedy::Close(id)]));
         }
         None
@@ -127,10 +128,10 @@ impl Explainer<'_> {
         }
     }
 
-    /// Explains a pending shard of a job that is in the queue.
+    /// Explains why a shard in the queue has not been assigned yet.
     ///
-    /// It tests the possible obstacles in turn, from the lack of any suitable agent to objections against those with
-    /// room.
+    /// The possible obstacles are tested in turn, starting with the lack of any suitable agent, and ending with rules
+    /// that keep the shard away from the agents that have free capacity.
     fn why_queued(&self, id: ShardId, job: &Job, work: &JobWork, supplies: &mut Supplies) -> Why {
         let unit = unit_of(job);
         let retry = work.wait(id.shard);
@@ -150,7 +151,10 @@ impl Explainer<'_> {
         }
         // A job with very many requeued shards starts no untouched ones.
         if retry.is_none() && work.is_backlogged() {
-            let headline = format!("The job's {} requeued {unit}s go first", work.requeued_count());
+            let headline = format!(
+                "The job's {} requeued {unit}s go first, before any of its new work starts",
+                work.requeued_count()
+            );
             return Why::new(Reason::NoFreeCpu, None, headline);
         }
         let fleet = self.scheduler.fleet();
@@ -161,7 +165,8 @@ impl Explainer<'_> {
             return why;
         };
         if self.scheduler.starts_left(job) == 0 {
-            let headline = "The hub is starting many tasks at once, and assigns more as those get under way";
+            let headline =
+                "The hub is starting many tasks at once, and assigns more as soon as agents have started those tasks";
             return Why::new(Reason::TasksStarting, None, headline);
         }
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
@@ -173,7 +178,11 @@ impl Explainer<'_> {
         }
         // Looking for objections may scan the agents, so a query about very many jobs gives the rest a vaguer answer.
         if !supplies.admit_objection_search() {
-            return Why::new(Reason::NoFreeCpu, None, "The agents with room are not available to the job");
+            return Why::new(
+                Reason::NoFreeCpu,
+                None,
+                "The agents with free capacity are not available to the job at the moment",
+            );
         }
         let objection_to = objections(self.0, (id.job, id.shard), demand);
         if let Some(objection) = objection_to(agent)
@@ -183,46 +192,60 @@ impl Explainer<'_> {
         }
         // Only a shard that reserves something has to keep off the agents that are withheld for others.
         if demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_cpu(0) {
-            let headline = format!("The agents with room are being kept free for other {unit}s");
+            let headline = format!("The agents with free capacity are being kept free for other {unit}s");
             return Why::new(Reason::NoFreeCpu, None, headline);
         }
         Why::new(Reason::NextInLine, None, "About to be assigned")
     }
 
-    /// Puts the scheduler's objection to the best of the agents with room into words.
+    /// Explains why a shard is not given to an agent that has free capacity. `objection` is the rule that excludes the
+    /// best such agent, and `unit` is "task" or "shard".
     fn why_avoiding(&self, job: JobId, objection: Objection, unit: &str) -> Why {
         let headline = match objection {
             Objection::Building => return self.why_building(job),
-            Objection::Failures => "Failures in this job rule out the agents that have room".into(),
+            Objection::Failures => "Failures in this job rule out the agents that have free capacity; a failed task \
+                waits for an agent that is better placed to retry it"
+                .into(),
             Objection::Failing { agent, until, is_compared } => {
                 let host = &self.agents[agent].capabilities.host;
                 let comparison = if is_compared { ", although they work on another machine" } else { "" };
                 let left = time_left(self.at, until);
-                format!("Tasks keep failing on {host} ({agent}){comparison}, so it gets its next one in {left}")
+                format!(
+                    "Tasks keep failing on {host} ({agent}){comparison}, so that agent gets its next task in {left}"
+                )
             }
             Objection::NotIndependent if self.jobs[job].independence() == Independence::Provider => {
                 "Waiting for another provider's machine to check the task's result".into()
             }
             Objection::NotIndependent => "Waiting for another machine to check the task's result".into(),
             Objection::OtherClass if self.jobs[job].uses_gpu() => {
-                "Waiting for a machine with a CPU class and a GPU model on which the task can be checked".into()
+                "Waiting for a machine with a CPU class and a GPU model on which the task's result can be compared \
+                 with another machine's"
+                    .into()
             }
-            Objection::OtherClass => "Waiting for a machine of a CPU class in which the task can be checked".into(),
-            Objection::Unsettled => "The agents that have room are waiting for others to check their results".into(),
+            Objection::OtherClass => "Waiting for a machine of a CPU class in which the task's result can be compared \
+                with another machine's"
+                .into(),
+            Objection::Unsettled => "The agents with free capacity get no more of this job's tasks until other agents \
+                have checked their earlier results"
+                .into(),
             Objection::OtherBuilds => "Waiting for an agent with the software build that the job has to use".into(),
-            Objection::LeavesTooSoon => "The agents that have room will shut down too soon for this task".into(),
+            Objection::LeavesTooSoon => "The agents with free capacity will shut down too soon for this task".into(),
             Objection::AvoidedUntil(at) => {
                 format!("Waiting up to {} for an agent that has not already failed this {unit}", time_left(self.at, at))
             }
             Objection::CrashWouldNotCount => {
-                format!("The {unit} was running when an agent crashed, and waits for an anchor or another provider")
+                format!(
+                    "The {unit} was running when an agent crashed, and waits for an anchor (trusted agent) or another \
+                     provider's agent, to test whether it caused the crash"
+                )
             }
             Objection::Stalling => format!("Waiting for an agent on which this {unit} has not already stalled"),
         };
         Why::new(Reason::AvoidingAgents, None, headline)
     }
 
-    /// Explains a shard whose backoff ends after the time `left`.
+    /// Explains a shard that has to wait before its next attempt. `left` is the remaining wait, already formatted.
     fn why_backing_off(&self, id: ShardId, job: &Job, left: &str) -> Why {
         let history = self.scheduler.history(id.job, id.shard);
         let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
@@ -240,8 +263,8 @@ impl Explainer<'_> {
     fn why_limited(&self, job: &Job) -> Why {
         let project = &self.tenants[job.project()];
         let started = self.jobs.load(job.project()).started_count;
-        let headline =
-            format!("Project `{}` has reached its quota of {started} running {}s", project.name, unit_of(job));
+        let quota = project.quota.shards.unwrap_or(started);
+        let headline = format!("Project `{}` has reached its quota of {quota} running {}s", project.name, unit_of(job));
         let raise = |max: u64| Remedy::RaiseShardQuota(project.name.clone(), max.max(1).saturating_mul(2));
         Why::new(Reason::ProjectLimit, None, headline).suggesting(project.quota.shards.map(raise))
     }
@@ -323,7 +346,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// Returns the number of a job's tasks that wait for the verdict on their provisional failures.
+    /// Returns how many of a job's tasks have failed provisionally: they wait until the hub has decided whether the
+    /// task or its agent was at fault.
     pub(super) fn awaiting_verdict_count(&self, job: JobId) -> usize {
         let Some(work) = self.scheduler.work(job) else { return 0 };
         self.scheduler.provisional_failures(job).filter(|failure| work.is_accepted(failure.lease.shard)).count()
@@ -341,7 +365,8 @@ fn why_paused(id: JobId, job: &Job) -> Why {
     Why::new(Reason::Paused, job.paused, headline).suggesting([Remedy::Resume(id)])
 }
 
-/// Describes the limit on an agent that has reported a shortage. The sentence starts with `agent`.
+/// Explains that an agent runs fewer shards at a time, because it has reported a shortage of some resource. `agent` is
+/// the subject of the sentence, such as "An agent", and `unit` is "task" or "shard".
 pub(super) fn why_short(agent: &str, shortage: Shortage, unit: &str) -> Why {
     let what = shortage.code.shortage().expect("only a shortage limits an agent");
     let count = match shortage.leases_max {
@@ -370,11 +395,16 @@ fn why_planning(id: JobId, job: &Job) -> Why {
     Why::new(Reason::Planning, since, headline)
 }
 
-/// Returns a sentence to append if a shard needs more than a free CPU.
+/// Returns a sentence, to be appended to a headline, about what a shard needs beyond one free CPU. It is empty if the
+/// shard needs nothing more. `is_suspect` means that the shard was running when an agent crashed.
 fn needs(demand: &Demand, is_suspect: bool, unit: &str) -> String {
     match demand.resources() {
         _ if demand.sharing == Sharing::Exclusive => {
-            let cause = if is_suspect { "was running when one crashed" } else { "keeps meeting shortages" };
+            let cause = if is_suspect {
+                "was running when an agent crashed"
+            } else {
+                "keeps failing when its agent runs short of resources"
+            };
             format!(". The {unit} needs an agent to itself, because it {cause}")
         }
         resources if resources == Resources::one_cpu(0) => String::new(),

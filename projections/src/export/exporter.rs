@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use forge_event::{Digest, EventIndex};
 use serde::Serialize;
 
-/// The final line of an export, without which it is truncated.
+/// The final line of an export of the log. An export that lacks this line has been truncated.
 #[derive(Serialize, Debug)]
 pub struct Trailer {
     end: bool,
@@ -41,10 +41,10 @@ impl Exporter {
         Exporter { first, last, ready: Vec::new(), seen: None, batches: 0, head: Digest::default() }
     }
 
-    /// Folds a batch into `world` and collects those of its events that are in range.
+    /// Applies an event batch to `world`, and collects the batch's events that are within the exported range.
     ///
     /// # Errors
-    /// If this build lacks the batch's rules or one of its adapters.
+    /// If this build lacks the batch's version of the rules, or the code for one of its kinds of job.
     pub fn fold(
         &mut self,
         world: &mut World,

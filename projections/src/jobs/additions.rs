@@ -1,7 +1,8 @@
 //! The tasks that clients add to an open job.
 //!
-//! An addition is a [`Stage`] only until its last task has a row. What lasts is its record on disk, and a summary of
-//! all additions whose size does not depend on their number.
+//! An *open* job accepts more tasks after its submission, and an *addition* is the tasks that one request has added. An
+//! addition is kept in the state, as a [`Stage`], only until its last task has finished. What remains is its record on
+//! disk, and a summary of all additions whose size does not depend on their number.
 
 use super::{Job, Jobs, Stage};
 use crate::adapter::Parameter;
@@ -12,7 +13,7 @@ use forge_event::{EventIndex, JobId, RequestOrigin, Run, ShardIndex};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// The record of an addition in the projection on disk. It never changes.
+/// The on-disk record of one request that added tasks to an open job. It never changes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Addition {
     pub job: JobId,
@@ -21,7 +22,7 @@ pub struct Addition {
     pub recorded: EventIndex,
     /// The request that made the addition, by which a repeated request is recognized.
     pub by: RequestOrigin,
-    /// See [`spec_patch`].
+    /// The fields in which the spec of the added tasks differs from the job's spec. See [`spec_patch`].
     #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub spec_patch: Vec<u8>,
     #[serde(serialize_with = "forge_event::byte_string::serialize")]
@@ -31,17 +32,18 @@ pub struct Addition {
 /// The extra state of a stage whose tasks were added to an open job.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct AddedStage {
-    /// The job's spec with the addition's patch, in canonical form.
+    /// The spec of the added tasks as canonical JSON: the job's spec, with the fields that the request has changed.
     #[serde(serialize_with = "forge_event::byte_string::serialize")]
     pub spec: Arc<[u8]>,
-    /// The number of the addition's tasks that have no row yet.
+    /// The number of the added tasks that have not finished yet.
     pub unfinished_count: u64,
 }
 
-/// What a job remembers about its submission and all additions together.
+/// A summary of all tasks of an open job, both those submitted with it and those added later.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct AdditionSummary {
-    /// The columns of the job's table, in the order in which they first appeared.
+    /// The parameters of the job's tasks, in the order in which they first appeared. They are the columns of the job's
+    /// table of tasks.
     pub parameters: Vec<Parameter>,
     /// Whether any task has a private blob, such as the values of its environment variables.
     pub has_variables: bool,
@@ -61,15 +63,16 @@ impl AdditionSummary {
 }
 
 impl Job {
-    /// Returns the summary of the additions, or `None` if no tasks have been added.
+    /// Returns the summary that an open job keeps once tasks have been added to it, or `None` if none have been added.
     pub fn additions(&self) -> Option<&AdditionSummary> {
         self.tasks()?.additions.as_deref()
     }
 
-    /// Returns the stage whose limits apply to a late upload or result of a planned shard.
+    /// Returns the stage that a shard belongs to, or `None` if the shard has not been planned.
     ///
-    /// An attempt can outlive its task, as when a cancelled one delivers its logs. If its addition has left the state
-    /// by then, the job's first stage stands in, because it has the same options.
+    /// Tasks that were added to an open job lose their stage once they have all finished. An attempt can still upload
+    /// files after that, as when a cancelled attempt delivers its logs. The job's first stage is returned in that case,
+    /// because it has the same options and limits.
     pub fn stage_or_first(&self, shard: ShardIndex) -> Option<&Stage> {
         match self.stage_of(shard) {
             None if u64::from(shard) < self.shard_count => self.stages.first(),
@@ -77,8 +80,8 @@ impl Job {
         }
     }
 
-    /// Counts the tasks of one row as finished, if they were added to an open job. Each addition has its own stage,
-    /// which is dropped once all of its tasks have finished.
+    /// Counts `tasks` as finished, if they were added to an open job. The tasks that one request has added form a stage
+    /// of their own, which is dropped once all of them have finished.
     pub(super) fn finish_added_tasks(&mut self, tasks: Run) {
         let position = usize::from(self.stage_number_of(tasks.first));
         let stage = &mut self.stages[position];
@@ -108,7 +111,8 @@ fn fields_of(object: &[u8]) -> Option<Map<String, Value>> {
     serde_json::from_slice(object).ok()
 }
 
-/// Returns the top-level fields in which an addition's spec differs from its job's, with null for those that it lacks.
+/// Returns a JSON object of the top-level fields in which the spec of added tasks differs from their job's spec. A
+/// field that only the job's spec has is set to `null`.
 ///
 /// # Examples
 /// ```

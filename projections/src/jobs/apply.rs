@@ -20,7 +20,7 @@ use forge_event::{
 };
 
 impl ProjectLoad {
-    /// Returns what one job contributes to its project's load.
+    /// Returns what one job adds to the totals of its project's unfinished jobs, such as its running shards.
     fn of(job: &Job) -> ProjectLoad {
         if job.ended.is_some() {
             return ProjectLoad::default();
@@ -61,16 +61,17 @@ impl ProjectLoad {
 /// When a project can fund the first of its jobs that is waiting for credits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fundability {
-    /// The job can be funded now, or has nothing left to wait for and will fail.
+    /// The job can be decided now: either its credits can be reserved, or waiting cannot help any more and the job will
+    /// fail.
     Now,
-    /// The project has a daily limit, which starts again at midnight UTC.
+    /// The job may become affordable at midnight UTC, when the project's daily spending limit resets.
     PerhapsAfterMidnight,
-    /// No job is waiting, or it has to wait for another event.
+    /// No job is waiting, or the job cannot be funded until another event happens, such as credits being added.
     NotNow,
 }
 
 impl Jobs {
-    /// Changes a job, and keeps its project's load in step.
+    /// Changes a job, and updates the totals of its project's unfinished jobs to match.
     pub(super) fn update(&mut self, id: JobId, change: impl FnOnce(&mut Job)) {
         let job = self.jobs.get_mut(&id).expect("events refer only to existing jobs");
         let old = ProjectLoad::of(job);
@@ -81,7 +82,7 @@ impl Jobs {
         }
     }
 
-    /// Returns a job for a change that cannot affect its project's load.
+    /// Returns a job for a change that does not affect the totals in `ProjectLoad`. Any other change must use `update`.
     fn job_mut(&mut self, id: JobId) -> &mut Job {
         self.jobs.get_mut(&id).expect("events refer only to existing jobs")
     }
@@ -140,13 +141,15 @@ impl Jobs {
         }
     }
 
-    /// Makes the first effect of an unplanned job due, unless all it has to do is wait for its dependencies.
+    /// Schedules the leader's first piece of work for a new job: reading its manifest of input files, or planning it.
+    /// Nothing is scheduled while the job only has to wait for its dependencies.
     fn index_first_effect(&mut self, id: JobId) {
         let job = &self[id];
         self.effects.set_member((job.project(), id), job.needs_listing || job.awaited.is_empty());
     }
 
-    /// Ends [`forge_event::EffectId::List`].
+    /// Records that the leader has read the job's manifest of input files ([`forge_event::EffectId::List`]), and
+    /// schedules the job's planning unless it still waits for dependencies.
     pub(crate) fn finish_listing(&mut self, id: JobId) {
         self.end_effect(id);
         self.job_mut(id).needs_listing = false;
@@ -175,7 +178,7 @@ impl Jobs {
         }
     }
 
-    /// Records that the current event belongs to a job.
+    /// Records the current event as the job's most recent one.
     pub(crate) fn touch(&mut self, id: JobId, now: Now) {
         let job = self.job_mut(id);
         job.updated = now.index;
@@ -201,7 +204,8 @@ impl Jobs {
         self.job_mut(effect.job()).running = Some(RunningEffect { effect, try_number, node, started });
     }
 
-    /// Ends the effect that is due or running. An outcome that arrives later is rejected.
+    /// Ends the planning, manifest reading or result building that the leader is doing, or is due to do, for a job. If
+    /// an outcome of that work arrives later, it is rejected.
     pub(crate) fn end_effect(&mut self, id: JobId) {
         self.job_mut(id).running = None;
         self.effects.remove(&(self[id].project(), id));
@@ -228,8 +232,10 @@ impl Jobs {
         self.pending_work.planned.push(id);
     }
 
-    /// Records some of the tasks that a job reuses, and returns one row for each range, which refers to the earlier
-    /// job's rows. Each task takes up one sequence number. `index` is the current event.
+    /// Records that a job reuses the results of some tasks of an earlier job. `index` is the current event.
+    ///
+    /// Returns the rows (records of finished tasks) to store: one for each range of tasks, which refers to the earlier
+    /// job's rows. Each task takes up one sequence number.
     pub(crate) fn reuse_tasks(&mut self, e: &TasksReused, index: EventIndex) -> Vec<TaskRow> {
         let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
         for range in &e.ranges {
@@ -250,14 +256,15 @@ impl Jobs {
         reused.undelivered_count = e.undelivered_count;
     }
 
-    /// Changes the demand of all of a job's tasks.
+    /// Changes what all of a job's tasks require of an agent.
     fn change_demand(&mut self, id: JobId, change: impl Fn(&mut Demand)) {
         for stage in &mut self.job_mut(id).stages {
             change(Arc::make_mut(&mut stage.demand));
         }
     }
 
-    /// Adds a job to its project's funding queue, or removes it. Either way, the job is no longer capped.
+    /// Adds a job to its project's queue of jobs that wait for credits, or removes it. In both cases, the job stops
+    /// being marked as blocked by its own `max_credits`.
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
         let job = &self[id];
         let is_new = job.funding.is_none();
@@ -277,7 +284,8 @@ impl Jobs {
         self.awaiting_midnight.set_member(project, fundability == Fundability::PerhapsAfterMidnight);
     }
 
-    /// Records that the `price` of the current stage is covered.
+    /// Records that credits have been reserved for the job's current stage, which costs `price`, and takes the job out
+    /// of the queue for credits.
     pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
         self.set_unfunded(id, false);
         self.update(id, |job| {
@@ -291,7 +299,8 @@ impl Jobs {
         });
     }
 
-    /// Records that the escrow of an admitted job with tasks has grown or shrunk by `amount` micro-credits.
+    /// Records that the credits reserved for a job of tasks have grown or shrunk by `amount` micro-credits. The job
+    /// must have been admitted.
     pub(crate) fn adjust_funding(&mut self, id: JobId, amount: i128) {
         let funding = self.job_mut(id).funding.as_mut().expect("the job is admitted");
         funding.amount.0 = funding.amount.0.saturating_add_signed(amount);
@@ -310,7 +319,8 @@ impl Jobs {
         self.set_unfunded(id, is_starved);
     }
 
-    /// Changes what is known about the times of a job's tasks, and prefetches them from now on if they are short.
+    /// Updates the measured run times of a job's tasks, and decides again whether the tasks are short enough to be sent
+    /// to agents before a CPU is free.
     pub(crate) fn time_tasks(&mut self, id: JobId, change: impl FnOnce(&mut TaskTimes)) {
         let job = self.job_mut(id);
         change(&mut job.tasks_mut().times);
@@ -342,7 +352,8 @@ impl Jobs {
         self.job_mut(id).wrong_result_count += count;
     }
 
-    /// Counts the tasks of a row as finished, and gives the row its sequence number.
+    /// Counts the tasks of `row`, the record of their final outcome, as finished, and gives the row its sequence
+    /// number.
     pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
         let job = self.job_mut(row.job);
         job.finish_added_tasks(row.batch);
@@ -360,7 +371,9 @@ impl Jobs {
         self.row_count += count;
     }
 
-    /// Makes a job's next step due, if its stage is complete or too many of its tasks have failed.
+    /// Schedules what follows once a job's tasks or shards have finished. If too many tasks have failed, or the job is
+    /// complete but some tasks did not succeed, the job is marked to end without success. Otherwise, if the stage is
+    /// complete, the next stage is planned or the result document is built.
     ///
     /// `index` is the current event.
     pub(crate) fn conclude(&mut self, id: JobId, index: EventIndex) {
@@ -384,7 +397,8 @@ impl Jobs {
         self.row_count = self.row_count.max(1);
     }
 
-    /// Keeps a job's tasks away from an agent, or lets it have them again.
+    /// Excludes an agent from a job's tasks, or ends its exclusion. An agent whose result other agents have outvoted in
+    /// this job stays excluded.
     pub(crate) fn set_excluded(&mut self, id: JobId, agent: AgentId, is_excluded: bool) {
         let is_excluded = is_excluded || self[id].has_outvoted(agent);
         self.change_demand(id, |Demand { excluded, .. }| match excluded.binary_search(&agent) {
@@ -405,7 +419,8 @@ impl Jobs {
         self.job_mut(id).state = JobState::Verifying;
     }
 
-    /// Makes the next plan, or the reduction, due.
+    /// Schedules the work that follows a completed stage: planning the next stage or, after the last stage, building
+    /// the result document.
     fn finish_stage(&mut self, id: JobId) {
         let job = self.job_mut(id);
         job.state = if job.has_next_stage() { JobState::Running } else { JobState::Reducing };
@@ -460,7 +475,8 @@ impl Jobs {
         });
     }
 
-    /// See [`Job::record_ending`].
+    /// Stores in a finished job the log's position and digest (`head`) at the end of the batch that finished it. See
+    /// [`Job::record_ending`].
     pub(crate) fn record_ending(&mut self, id: JobId, head: forge_event::Head) {
         self.job_mut(id).record_ending(head);
     }
@@ -469,12 +485,13 @@ impl Jobs {
         self.retire_after = delay.or(self.retire_after);
     }
 
-    /// Records whether a finished job is ready to retire.
+    /// Records whether a finished job is *settled*: no event can change it any more, so it may be moved from the state
+    /// to disk.
     pub(crate) fn set_settled(&mut self, id: JobId, is_settled: bool) {
         self.settled.set_member((self[id].ended_at.expect("the job has finished"), id), is_settled);
     }
 
-    /// Removes and returns a settled job.
+    /// Removes and returns a finished job that no event can change any more, so that it can be stored on disk.
     pub(crate) fn retire(&mut self, id: JobId) -> Job {
         let mut job = self.jobs.remove(&id).expect("events refer only to existing jobs");
         // A job that was stopped may still have additions whose tasks never finished.
@@ -488,7 +505,8 @@ impl Jobs {
         job
     }
 
-    /// See [`World::reinstate`](crate::World::reinstate).
+    /// Puts a job that was moved to disk back into a reader's private copy of the state. See
+    /// [`World::reinstate`](crate::World::reinstate).
     pub(crate) fn reinstate(&mut self, id: JobId, job: Job) {
         self.jobs.insert(id, job);
     }

@@ -8,7 +8,8 @@ use forge_event::ShardIndex;
 
 #[derive(Clone, Copy)]
 pub(crate) struct BoundStage<'a> {
-    /// `None` for tasks.
+    /// The code that aggregates the results of a built-in kind. `None` for a job of tasks, whose results are not
+    /// aggregated.
     pub reducer: Option<&'a dyn Reducer>,
     pub spec: &'a [u8],
     pub stage: &'a Stage,
@@ -28,7 +29,8 @@ impl BoundStage<'_> {
     }
 }
 
-/// The accumulator of verified tasks, whose results are rows on disk. Its partitions only record who computed what.
+/// A placeholder accumulator (running aggregate) for a verified job of tasks. It stores nothing, because the results of
+/// tasks are kept on disk. It exists so that the stage's partitions can record which agent computed which task.
 #[derive(Debug)]
 struct OnDisk;
 

@@ -18,7 +18,7 @@ pub(crate) struct Unmet {
 /// The dependencies of unfinished jobs. A job can depend only on earlier ones, so there are no cycles.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Dependencies {
-    /// Each dependency, which may have finished or retired, with the unfinished jobs that name it.
+    /// Pairs of a job and an unfinished job that depends on it. The first job may have finished or left the state.
     dependents: CowSet<(JobId, JobId)>,
     /// Unfinished jobs that have to fail, each with the first of its dependencies that did not succeed.
     unmet: CowMap<JobId, Unmet>,

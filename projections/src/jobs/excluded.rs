@@ -1,26 +1,28 @@
-//! The agents that a job has excluded from its tasks for a while, as its record names them.
+//! A job's list of the agents that it has excluded at some time: given no more of its tasks for a while, because tasks
+//! kept failing on them.
 
 use super::{Job, Jobs};
 use alloc::string::String;
 use forge_event::{AgentId, AttemptNumber, JobId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of excluded agents that a job names.
+/// Maximum length of a job's list of the agents that it has excluded from its tasks.
 const NAMED_MAX: usize = 32;
 
-/// An agent that a job has excluded at some time.
+/// An agent that was given no more of a job's tasks for a while, because tasks kept failing on it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct ExcludedAgent {
     pub agent: AgentId,
-    /// The agent's host name, which the job keeps when the agent is forgotten.
+    /// The agent's host name, which is stored here so that it can be shown after the agent has left the state.
     pub host: String,
-    /// The ended attempt that has the agent's error.
+    /// The task of the failed attempt whose record has the agent's error. `attempt` is that attempt's number.
     pub task: ShardIndex,
     pub attempt: AttemptNumber,
 }
 
 impl Job {
-    /// Returns the first agents that the job has excluded.
+    /// Returns the agents that the job has at some time excluded from its tasks because tasks kept failing on them.
+    /// Only the first 32 are listed.
     pub fn excluded_agents(&self) -> &[ExcludedAgent] {
         self.tasks().map_or(&[], |tasks| &tasks.excluded)
     }

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 /// How a job's shards run, with the state that only this way of running needs.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub enum Execution {
-    /// The shards run our code. They are priced by a cost model, verified, and reduced to one result.
+    /// The shards run the code of a built-in kind of job. They are priced by a cost model and verified, and their
+    /// results are combined into one document.
     BuiltIn {
         /// Whether all honest agents return identical bytes for a shard.
         is_reproducible: bool,
@@ -19,7 +20,8 @@ pub enum Execution {
         /// agent determines them.
         builds: Arc<[String]>,
     },
-    /// The shards run the client's code. They need consent, are charged by time, and each have their own outcome.
+    /// The shards are tasks, which run the client's code. They need the permission of the agent's owner, are charged by
+    /// run time, and each have their own outcome.
     Tasks(Tasks),
 }
 
@@ -29,13 +31,13 @@ pub struct Tasks {
     pub policy: TaskPolicy,
     #[serde(default)]
     pub(super) program: Option<ProgramId>,
-    /// Replaces the lower time limits that the tasks were submitted with.
+    /// A time limit that the client has set after submission. It applies to every task whose original limit is lower.
     pub raised_time_limit: Option<DurationMs>,
-    /// Whether the job was submitted as open, and has not been closed.
+    /// Whether the client can still add tasks: the job was submitted as open, and has not been closed.
     pub accepts_more: bool,
-    /// Set once tasks have been added.
+    /// A summary of the job's tasks, which is set once tasks have been added after submission.
     pub additions: Option<Arc<AdditionSummary>>,
-    /// Whether the job has tasks to start, but its escrow does not cover the next one.
+    /// Whether the job has tasks to start, but the credits reserved for it do not cover the next one.
     pub is_starved: bool,
     pub times: TaskTimes,
     pub usage: UsageSummary,
@@ -44,12 +46,13 @@ pub struct Tasks {
     pub(super) excluded: Vec<ExcludedAgent>,
     #[serde(default)]
     pub(super) verification: Option<Arc<TaskVerification>>,
-    /// Once the job has ended, the agents that are behind its successes and its checkpoints.
+    /// The agents that computed or confirmed the job's successful tasks, or saved its checkpoints. It is set when the
+    /// job ends.
     #[serde(default)]
     pub(super) contributors: Vec<AgentId>,
 }
 
-/// The number of a job's finished tasks, by what their rows say.
+/// How many of a job's finished tasks have succeeded, failed or been cancelled.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct TaskCounts {
     /// Tasks that succeeded, including reused ones.

@@ -22,13 +22,15 @@ pub use forge_contract::states::JobState;
 pub struct Funding {
     /// The first `credit.reserved` event.
     pub transfer: TransferId,
-    /// The price of the funded stages that have not been discarded. For a job with tasks, its charges plus its escrow.
+    /// The total price of the stages that have been funded and not discarded. For a job of tasks, what it has been
+    /// charged plus what is still reserved for it.
     pub amount: Credits,
     /// The `job.admitted` event.
     pub admitted: EventIndex,
 }
 
-/// An effect that has started and has no outcome yet.
+/// Work that the leader has started for a job outside the rules, such as planning a stage or building the result
+/// document, and whose outcome is not in the log yet.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct RunningEffect {
     pub effect: EffectId,
@@ -45,22 +47,25 @@ pub struct JobResult {
     /// The inline document, or `None` if it is stored as a blob.
     #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub document: Option<Arc<[u8]>>,
-    /// See [`forge_event::JobReduced::summary`].
+    /// The encoded one-line summary for job lists, if the document is stored as a blob. See
+    /// [`forge_event::JobReduced::summary`].
     #[serde(serialize_with = "forge_event::byte_string::optional")]
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
-    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. See
-    /// [`Job::contributions`].
+    /// The agents that contributed results which no independent agent has confirmed, in ascending order. An independent
+    /// agent is one that the operator trusts, or one of another provider. See [`Job::contributions`].
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
-/// Where a job ended in the log, and what it had cost by then. A receipt states this even after the log is pruned.
+/// Where a job ended in the log, and what it had cost by then. This is kept so that the job's receipt can state both
+/// even after that part of the log has been deleted.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Ending {
-    /// The head after the batch that finished the job.
+    /// The log's position and digest after the event batch that finished the job.
     pub head: Head,
-    /// Later batches may still charge for stopped attempts, or void unsigned results.
+    /// What the job had been charged at that point. Later events may still add charges for stopped attempts, or refund
+    /// results that were never signed.
     pub charged: Credits,
 }
 
@@ -103,7 +108,8 @@ pub struct Job {
     /// The event that finished the job.
     pub ended: Option<EventIndex>,
     pub ended_at: Option<Timestamp>,
-    /// Set once the batch that finished the job is complete, unless an earlier cluster format wrote that.
+    /// Where the job ended in the log. It is set at the end of the event batch that finished the job, and stays `None`
+    /// if that batch was written in an earlier format of the log.
     #[serde(default)]
     pub ending: Option<Arc<Ending>>,
     pub state: JobState,
@@ -111,17 +117,18 @@ pub struct Job {
     pub paused: Option<EventIndex>,
     #[serde(default)]
     pub blob_quota: QuotaWait,
-    /// An unfinished job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are
-    /// any.
+    /// The dependencies that an unfinished job is still waiting for, in the order of `submitted.after`. The job is not
+    /// planned until this list is empty.
     pub awaited: Arc<[JobId]>,
-    /// Whether [`EffectId::List`] has yet to read the job's manifest.
+    /// Whether the leader still has to read the job's manifest, a list of further input files ([`EffectId::List`]).
     pub needs_listing: bool,
-    /// The planned stages, followed by the additions that have unfinished tasks.
+    /// The planned stages. An open job also has one stage for each request that added tasks, until those tasks have
+    /// finished.
     pub stages: Vec<Stage>,
     pub running: Option<RunningEffect>,
     /// The version of the price table at submission, which applies to all stages.
     pub prices: u32,
-    /// Set once the job has been admitted.
+    /// The credits reserved for the job. `None` until the job has been admitted.
     #[serde(rename = "hold")]
     pub funding: Option<Funding>,
 
@@ -131,7 +138,8 @@ pub struct Job {
     pub started_count: u64,
     /// Shards with an accepted result.
     pub accepted_count: u64,
-    /// Shards whose result has been signed and folded into an accumulator, or tasks that have their row.
+    /// The number of shards whose result has been signed and merged into the job's aggregate or, in a job of tasks, the
+    /// number of tasks with a final outcome.
     pub folded_count: u64,
     /// Leases that agents hold, including those for spot checks and speculative attempts.
     pub in_flight_count: u64,
@@ -149,12 +157,14 @@ pub struct Job {
     pub charged: u128,
     /// Sum of [`Stage::accumulator_bytes`] over the funded stages that have not been discarded.
     pub accumulator_bytes: u64,
-    /// The adapter's estimate for the first stage, which counts until that stage is funded.
+    /// The estimated memory for the first stage's running aggregate of results. It counts against the project's quota
+    /// until that stage is funded.
     pub expected_accumulator_bytes: u64,
 }
 
 impl Job {
-    /// Returns the folder and its user, if the job's tasks run in place.
+    /// Returns the submitter's folder and user if the job's tasks run in place, that is, directly in that folder on a
+    /// shared disk.
     pub fn in_place(&self) -> Option<&crate::adapter::UserFolder> {
         self.tasks()?.policy.consent.in_place.as_ref()
     }
@@ -164,7 +174,8 @@ impl Job {
         self.submitted.project
     }
 
-    /// Notes that the batch which has finished the job leads to `head`.
+    /// Records where the job ended and what it had cost. `head` is the log's position and digest after the event batch
+    /// that finished the job.
     pub(crate) fn record_ending(&mut self, head: Head) {
         self.ending = Some(Arc::new(Ending { head, charged: Credits(self.charged) }));
     }
@@ -211,17 +222,19 @@ impl Job {
         self.tasks().is_some()
     }
 
-    /// See [`Tasks::accepts_more`].
+    /// Returns whether the client can still add tasks to the job. See [`Tasks::accepts_more`].
     pub fn accepts_tasks(&self) -> bool {
         self.tasks().is_some_and(|tasks| tasks.accepts_more)
     }
 
-    /// Returns whether the job starts no shards until someone resumes it, or makes room for its files.
+    /// Returns whether the job starts no shards, because it is paused or is waiting for room in its project's blob
+    /// quota.
     pub fn is_paused_or_over_quota(&self) -> bool {
         self.paused.is_some() || self.blob_quota.is_awaited
     }
 
-    /// See [`Tasks::is_starved`].
+    /// Returns whether the job has tasks to start, but not enough reserved credits for the next one. See
+    /// [`Tasks::is_starved`].
     pub fn is_starved(&self) -> bool {
         self.tasks().is_some_and(|tasks| tasks.is_starved)
     }
@@ -236,7 +249,8 @@ impl Job {
         self.stages.first().is_some_and(|stage| stage.demand.required.gpu.is_some())
     }
 
-    /// Returns the program that a job of tasks runs, unless the job had finished before it was imported.
+    /// Returns the ID of the program that a job of tasks runs. Returns `None` for a built-in kind, and for a job that
+    /// had already finished when the state was converted from an earlier format.
     pub fn program(&self) -> Option<ProgramId> {
         self.tasks()?.program
     }
@@ -245,7 +259,8 @@ impl Job {
         self.tasks().map(|tasks| tasks.times).unwrap_or_default()
     }
 
-    /// Returns whether results are spot-checked, and can be recalled.
+    /// Returns whether the job's results are spot-checked, and can be discarded if their agent is proven wrong. That is
+    /// true of all built-in kinds, and of jobs of tasks that ask for verification.
     pub fn is_verifiable(&self) -> bool {
         !self.has_tasks() || self.task_verification().is_some()
     }
@@ -255,7 +270,8 @@ impl Job {
         matches!(self.execution, Execution::BuiltIn { is_reproducible: true, .. })
     }
 
-    /// Returns the software builds that the job is pinned to, if any.
+    /// Returns the exact software builds, such as one build of `ffmpeg`, that every agent of this job must use. It is
+    /// empty if the job is not tied to any.
     pub(crate) fn builds(&self) -> &[String] {
         match &self.execution {
             Execution::BuiltIn { builds, .. } => builds,
@@ -303,15 +319,17 @@ impl Job {
         !self.awaited.is_empty()
     }
 
-    /// Returns whether the results of all shards planned so far have been folded, and no tasks can be added.
+    /// Returns whether every shard planned so far has its final result, and no more tasks can be added. The job may
+    /// still have further stages to plan.
     pub fn is_complete(&self) -> bool {
         !self.accepts_tasks() && self.funding.is_some() && self.folded_count == self.shard_count
     }
 
-    /// Returns whether an effect's outcome counts only after its `effect.started`, which fences off earlier tries.
+    /// Returns whether the leader must record an `effect.started` event before it runs `effect`, such as planning a
+    /// stage of this job. That event lets the hub reject the outcome of an earlier try, whose inputs may have changed.
     ///
-    /// An unverified job of tasks mostly needs no fence, because nothing that its effects read can change while they
-    /// are due.
+    /// An unverified job of tasks mostly needs no such event, because nothing that its effects read can change while
+    /// they are due.
     pub fn needs_start_of(&self, effect: EffectId) -> bool {
         if self.is_verifiable() || self.running.is_some() {
             return true;
@@ -320,19 +338,21 @@ impl Job {
         !self.submitted.after.is_empty() && !matches!(effect, EffectId::Reduce { .. })
     }
 
-    /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
+    /// Returns the number of tasks whose results are reused from an earlier job. It is 0 until the job has been
+    /// planned.
     pub fn reused_task_count(&self) -> u64 {
         self.reused.tasks.count().min(self.shard_count)
     }
 
-    /// Returns the number of planned tasks that an imported recheck has left out. They count as folded, but have no
-    /// rows.
+    /// Returns the number of tasks that a recheck leaves out, or 0 for any other job. A *recheck* reruns a sample of
+    /// another job's tasks, and exists only in a state that was converted from an earlier format. The tasks left out
+    /// count as done, but have no outcome.
     pub fn skipped_count(&self) -> u64 {
         let Some(recheck) = &self.submitted.recheck else { return 0 };
         self.shard_count.saturating_sub(recheck.tasks.len() as u64)
     }
 
-    /// Returns the job whose results this one takes over, and which of them.
+    /// Returns the earlier job whose task results this job reuses, and the setting that says which results are reused.
     pub fn reused_dependency(&self) -> Option<(JobId, Reuse)> {
         self.submitted.after.iter().find_map(|after| Some((after.job, after.reuse?)))
     }
@@ -407,7 +427,8 @@ impl Job {
         self.stage_or_first(shard).expect("the shard has been planned").demand_of(shard)
     }
 
-    /// Returns whether a shard's result has to come from an anchor, or be confirmed by another provider.
+    /// Returns whether a shard's result matters so much that it has to come from an anchor (an agent that the operator
+    /// trusts), or be confirmed by another provider's agent.
     pub(crate) fn is_decisive(&self, shard: ShardIndex) -> bool {
         self.submitted.verify != Some(Verify::None)
             && self.stage_of(shard).is_some_and(|stage| stage.reliance == Reliance::Decisive)
@@ -418,14 +439,17 @@ impl Job {
         matches!(self.submitted.verify, Some(Verify::Quorum { .. } | Verify::Critical))
     }
 
-    /// Returns whether the job's next agent will determine its software builds, because nothing has been computed yet.
+    /// Returns whether the job has yet to be tied to particular software builds. A job whose results are not
+    /// bit-reproducible uses the builds of its first agent for all shards, so this is true while no shard is leased or
+    /// done.
     pub(crate) fn is_unpinned(&self) -> bool {
         matches!(self.execution, Execution::BuiltIn { is_reproducible: false, .. })
             && self.stages.len() == 1
             && self.accepted_count + self.in_flight_count == 0
     }
 
-    /// Returns how long a shard may run, if it is metered and has been planned.
+    /// Returns how long a task may run. Returns `None` for a shard of a built-in kind, or one that has not been
+    /// planned.
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
         let tasks = self.tasks()?;
         let stage = self.stage_or_first(shard)?;
@@ -455,7 +479,8 @@ impl Job {
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.
     ///
-    /// The number of an addition is only its current position in `stages`, so it must not be stored.
+    /// For tasks that were added to an open job, the number is only the stage's current position in `stages`. It
+    /// changes when earlier added tasks finish, so it must not be stored.
     pub(crate) fn stage_number_of(&self, shard: ShardIndex) -> u16 {
         self.stages.partition_point(|stage| stage.shards.last < shard) as u16
     }
@@ -485,26 +510,28 @@ impl Job {
         self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }
 
-    /// Returns whether the shards of a stage may read or write blobs. If not, their payloads and results are all there
-    /// is.
+    /// Returns whether the shards of a stage may read or write blobs. If not, everything that they need and produce
+    /// travels in their assignments and results.
     pub fn uses_blobs(&self, stage: &Stage, adapter: &dyn Adapter) -> bool {
         self.has_tasks()
             || !self.submitted.inputs.is_empty()
             || adapter.shard_uploads(stage.spec(&self.submitted), &stage.plan_body, 0).blobs > 0
     }
 
-    /// Returns the adapter of a job that is unfinished.
+    /// Returns the adapter of an unfinished job: the code that plans, checks and aggregates its kind of job.
     ///
     /// # Panics
-    /// If this build lacks it, which [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
-    /// [`World::fold`](crate::World::fold) rule out for those jobs. Any other may outlive its adapter.
+    /// If this build lacks the adapter. [`World::check_unfinished_jobs`](crate::World::check_unfinished_jobs) and
+    /// [`World::fold`](crate::World::fold) rule that out for unfinished jobs, but a finished job may outlive its
+    /// adapter.
     pub(crate) fn adapter<'a>(&self, adapters: &'a dyn Adapters) -> &'a dyn Adapter {
         adapters
             .adapter(&self.submitted.kind, self.submitted.adapter_version)
             .expect("every unfinished job has an adapter")
     }
 
-    /// Binds a stage of an unfinished job to its adapter.
+    /// Returns a stage of an unfinished job together with the job's spec and the code that aggregates the stage's
+    /// results.
     pub(crate) fn bind<'a>(&'a self, stage: u16, adapters: &'a dyn Adapters) -> BoundStage<'a> {
         BoundStage {
             reducer: self.adapter(adapters).reducer(),

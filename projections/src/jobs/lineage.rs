@@ -1,4 +1,5 @@
-//! The agents whose word a job's results rest on.
+//! Tracks which agents a job's results depend on, so that the job can be flagged if one of those agents is later found
+//! wrong.
 //!
 //! A *contribution* says that some results of one job rest on one agent. A *verdict* is an event that finds an agent
 //! wrong. It *recalls*, or marks as untrustworthy, that agent's contributions whose `since` lies before it.
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum size of a set of [`Contributions`].
 const CONTRIBUTIONS_MAX: usize = 65_536;
 
-/// The earliest contribution of each agent to each program. A verdict that recalls a later one recalls this one too.
+/// A set of the agents that some results depend on. For each agent and program, only the earliest contribution is kept,
+/// because a finding against the agent that invalidates a later contribution invalidates the earliest one too.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Contributions(Vec<Contribution>);
 
@@ -22,12 +24,13 @@ impl Contributions {
         self.0.binary_search_by_key(&key(wanted), key)
     }
 
-    /// Returns whether every verdict that recalls `other` also recalls one of these.
+    /// Returns whether adding `other` would change nothing: the set already has a contribution by the same agent to the
+    /// same program that is at least as early.
     pub fn covers(&self, other: &Contribution) -> bool {
         self.position(other).is_ok_and(|position| self.0[position].since <= other.since)
     }
 
-    /// Returns whether contributions may have been left out.
+    /// Returns whether the set has reached its size limit, so that later contributions may have been left out.
     pub fn is_full(&self) -> bool {
         self.0.len() >= CONTRIBUTIONS_MAX
     }
@@ -50,7 +53,8 @@ impl Extend<Contribution> for Contributions {
     }
 }
 
-/// What a job takes from earlier ones: the sum of its [`LineageRecorded`] events.
+/// The agents that a job depends on through earlier jobs, whose results it reuses or whose outputs it reads. It
+/// accumulates the job's [`LineageRecorded`] events.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Lineage {
     pub reused: Contributions,
@@ -59,11 +63,14 @@ pub struct Lineage {
 }
 
 impl Job {
-    /// Returns the contributions to the rows that the job reuses and, once it has ended, to its own results.
+    /// Returns the agents that the job's results depend on: those that computed the results it reuses and, once the job
+    /// has ended, those that computed its own results. The job is flagged if one of them is later found wrong.
     ///
     /// `id` is this job's own ID.
     pub fn contributions(&self, id: JobId) -> impl Iterator<Item = Contribution> {
-        // A verdict takes an agent's results out of a running built-in job, but not out of every job of tasks.
+        // If an agent is found wrong while a built-in job is running, its results are recomputed, so only a finding
+        // after the result was built counts. A job of tasks does not always recompute them, so any finding since its
+        // admission counts.
         let since = match &self.result {
             Some(result) if !self.has_tasks() => result.reduced,
             _ => self.funding.map(|funding| funding.admitted).unwrap_or_default(),
@@ -80,7 +87,8 @@ impl Job {
         own.chain(self.lineage.reused.as_slice().iter().copied())
     }
 
-    /// See [`LineageRecorded::inputs`].
+    /// Returns the agents that computed this job's inputs in earlier jobs, directly or indirectly. See
+    /// [`LineageRecorded::inputs`].
     pub fn input_contributions(&self) -> &[Contribution] {
         self.lineage.inputs.as_slice()
     }

@@ -46,9 +46,10 @@ use forge_event::{DurationMs, EffectId, Elapsed, EventIndex, JobId, ProjectId, T
 use pending_work::PendingWork;
 use serde::{Deserialize, Serialize};
 
-/// How long after its end a job retires, unless an operator has changed that.
+/// How long after its end a job retires (moves from the in-memory state to disk), unless an operator has changed that.
 const RETIRE_AFTER: DurationMs = DurationMs(600_000);
-/// While more jobs than this are waiting to retire, the oldest ones retire early.
+/// Maximum number of finished jobs that wait in memory to be moved to disk. Beyond this number, the oldest ones are
+/// moved early.
 pub const SETTLED_JOBS_MAX: u64 = 4096;
 
 /// Totals over a project's unfinished jobs.
@@ -67,23 +68,26 @@ pub struct ProjectLoad {
     pub running_count: u64,
     /// Sum of [`Job::accumulator_bytes`].
     pub accumulator_bytes: u64,
-    /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that are waiting only to be admitted.
+    /// Sum of [`Job::expected_accumulator_bytes`] over the jobs that have not been admitted yet and wait for no
+    /// dependency.
     pub expected_accumulator_bytes: u64,
 }
 
-/// The jobs that have not retired, with indexes for the work that is due on them.
+/// The jobs that are in memory, with indexes for the work that is due on them. Finished jobs later *retire*: they move
+/// from here to each node's disk.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Jobs {
     jobs: CowMap<JobId, Job>,
     by_project: CowSet<(ProjectId, JobId)>,
     loads: CowMap<ProjectId, ProjectLoad>,
-    /// Jobs whose next stage has to be planned, or whose result has to be reduced.
+    /// Jobs for which the leader has to plan the next stage, read the manifest of inputs, or build the result document.
     effects: CowSet<(ProjectId, JobId)>,
-    /// Jobs whose current stage or next task is waiting for credits or accumulator memory, in the order of funding.
-    /// New jobs (`true`) come after admitted ones, which free what they hold only by finishing.
+    /// Jobs whose current stage or next task is waiting for credits, or for memory to aggregate its results, in the
+    /// order in which they will be funded. The boolean is `true` for a new job. New jobs come after admitted ones,
+    /// because an admitted job frees its credits and memory only by finishing.
     unfunded: CowSet<(ProjectId, (bool, JobId))>,
-    /// Unfunded jobs that need more than their own `max_credits`. They are kept out of `unfunded`, because nothing that
-    /// their project gains can help them.
+    /// Jobs that wait for credits because they need more than their own `max_credits`. They are kept out of `unfunded`,
+    /// because more credits in their project would not help them.
     capped: CowSet<JobId>,
     /// Projects that can fund their first unfunded job now.
     fundable: CowSet<ProjectId>,
@@ -101,7 +105,7 @@ pub struct Jobs {
     row_count: u64,
     /// How long after its end a job retires from memory to disk, or `None` for the default.
     retire_after: Option<DurationMs>,
-    /// The highest id of any job that has retired.
+    /// The highest ID of any job that has been moved from memory to disk.
     retired_max: Option<JobId>,
     #[serde(skip)]
     pending_work: PendingWork,
@@ -119,7 +123,7 @@ impl Index<JobId> for Jobs {
 }
 
 impl Jobs {
-    /// Returns a job unless it has retired.
+    /// Returns a job, or `None` if it is unknown or has retired (moved from memory to disk).
     pub fn get(&self, id: JobId) -> Option<&Job> {
         self.jobs.get(&id)
     }
@@ -129,12 +133,14 @@ impl Jobs {
         self.get(id).filter(|job| job.ended.is_none())
     }
 
-    /// Returns whether a job is absent and old enough to have retired. Only the projection on disk knows if it did.
+    /// Returns whether a job might have retired (moved from memory to disk): it is not in memory, and its ID is old
+    /// enough. Only a lookup on disk can tell for sure.
     pub fn may_be_retired(&self, id: JobId) -> bool {
         Some(id) <= self.retired_max && self.get(id).is_none()
     }
 
-    /// Returns whether the projection on disk may have anything: a retired job, or the rows of a job's tasks.
+    /// Returns whether the node's on-disk store of jobs may contain anything: a finished job that has left memory, or
+    /// records of tasks and attempts.
     pub fn has_records_on_disk(&self) -> bool {
         self.retired_max.is_some() || self.row_count > 0
     }
@@ -147,7 +153,7 @@ impl Jobs {
         }
     }
 
-    /// Returns how long after its end a job retires.
+    /// Returns how long after its end a job retires (moves from memory to disk).
     pub fn retire_after(&self) -> DurationMs {
         self.retire_after.unwrap_or(RETIRE_AFTER)
     }
@@ -157,17 +163,17 @@ impl Jobs {
         self.settled.iter().copied()
     }
 
-    /// Returns the number of finished jobs that are only waiting to retire.
+    /// Returns the number of finished jobs that no event can change any more, and that are waiting to be moved to disk.
     pub fn settled_count(&self) -> u64 {
         self.settled.len()
     }
 
-    /// Returns whether a job is one of [`Jobs::settled`].
+    /// Returns whether a job has finished, is still in memory, and cannot be changed by any further event.
     pub fn is_settled(&self, id: JobId) -> bool {
         self.get(id).and_then(|job| job.ended_at).is_some_and(|at| self.settled.contains(&(at, id)))
     }
 
-    /// Returns the job that retires next, and when.
+    /// Returns the finished job that is due to move from memory to disk next, and when.
     pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
         let (ended_at, id) = *self.settled.first()?;
         let must_retire_now = self.settled.len() > SETTLED_JOBS_MAX;
@@ -175,12 +181,12 @@ impl Jobs {
         Some((due, id))
     }
 
-    /// Returns the number of jobs that have not retired.
+    /// Returns the number of jobs in memory, which excludes finished jobs that have been moved to disk.
     pub fn count(&self) -> u64 {
         self.jobs.len()
     }
 
-    /// Returns the jobs that have not retired, oldest first.
+    /// Returns the jobs in memory, oldest first. Finished jobs that have been moved to disk are not included.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (JobId, &Job)> {
         self.jobs.iter().map(|(id, job)| (*id, job))
     }
@@ -207,12 +213,14 @@ impl Jobs {
         self.loads.get(&project).copied().unwrap_or_default()
     }
 
-    /// Returns the jobs that need an effect or are running one, in ascending order starting at `first`.
+    /// Returns the jobs for which the leader has work due or under way, such as planning a stage or building the result
+    /// document. They are in ascending order, starting at `first`.
     pub fn with_effects_from(&self, first: (ProjectId, JobId)) -> impl Iterator<Item = (ProjectId, JobId)> {
         self.effects.range_from(&first).copied()
     }
 
-    /// Returns the effect that has to be started for a job and its try number, or `None` if none is due.
+    /// Returns the work (*effect*) that the leader has to start for a job, such as planning a stage, and the number of
+    /// this try. Returns `None` if nothing is due, or if the current leader is already doing it.
     pub fn effect_due(&self, id: JobId, cluster: &Cluster) -> Option<(EffectId, u8)> {
         // A job that is verifying waits for its spot checks, which may still change the results that the effect would
         // read.
@@ -237,7 +245,7 @@ impl Jobs {
         if was_interrupted { Some((effect, running.try_number.wrapping_add(1))) } else { None }
     }
 
-    /// Returns whether a job's current stage is waiting for credits or accumulator memory.
+    /// Returns whether a job's current stage is waiting for credits, or for memory to aggregate its results.
     pub fn is_unfunded(&self, id: JobId) -> bool {
         self.capped.contains(&id)
             || self.get(id).is_some_and(|job| self.unfunded.contains(&(job.project(), (job.funding.is_none(), id))))
@@ -261,14 +269,15 @@ impl Jobs {
         self.with_failed_tasks.first_key().copied()
     }
 
-    /// Returns the event since which a job has to fail because of its tasks.
+    /// If a job is due to fail because of its failed tasks, returns the event that made this certain.
     pub(crate) fn tasks_failed_at(&self, id: JobId) -> Option<EventIndex> {
         self.with_failed_tasks.get(&id).copied()
     }
 
-    /// Returns the unfinished job that misses its deadline next, and when.
+    /// Returns the unfinished job whose deadline passes next, and when.
     ///
-    /// A deadline runs on elapsed time. That leaves out a long downtime, so the confirmed date can reach it first.
+    /// Each deadline is tracked in two ways, and the earlier one counts: in the cluster's elapsed time, which leaves
+    /// out a long downtime, and as a date, which ignores recent forward jumps of the wall clock.
     pub(crate) fn next_deadline(&self, timeline: &Timeline) -> Option<(Timestamp, JobId)> {
         let by_elapsed = self.deadlines.first().map(|(due, job)| (timeline.now().date_of(*due), *job));
         let by_date = self.deadline_dates.first().map(|(due, job)| (timeline.confirmation_of(*due), *job));

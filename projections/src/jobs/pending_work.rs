@@ -44,22 +44,25 @@ impl Jobs {
         core::mem::take(&mut self.pending_work.ended)
     }
 
-    /// Notes that the escrow of an admitted job with tasks may have to be adjusted.
+    /// Notes that the current event batch has to check whether a job of tasks needs more or fewer reserved credits.
     pub(crate) fn request_escrow_review(&mut self, id: JobId) {
         self.pending_work.escrows_to_review.push(id);
     }
 
-    /// Returns this batch's requests to review an escrow, in order and with repeats.
+    /// Returns the jobs whose reserved credits this event batch has to check, in the order of the requests. A job can
+    /// appear more than once.
     pub(crate) fn escrows_to_review(&self) -> &[JobId] {
         &self.pending_work.escrows_to_review
     }
 
-    /// Notes that a job has to retire in this batch, without leaving a record.
+    /// Notes that a deleted job has to be removed from the state in this event batch, without being stored on disk.
+    /// `index` is its `job.deleted` event.
     pub(crate) fn delete(&mut self, id: JobId, index: EventIndex) {
         self.pending_work.deleted.insert(id, index);
     }
 
-    /// Returns the jobs that this batch has deleted and that have yet to retire, with their `job.deleted` events.
+    /// Returns the jobs that this event batch has deleted and that are still in the state, with their `job.deleted`
+    /// events.
     pub(crate) fn deleted(&self) -> &BTreeMap<JobId, EventIndex> {
         &self.pending_work.deleted
     }

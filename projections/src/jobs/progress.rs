@@ -11,19 +11,20 @@ use forge_event::JobId;
 pub(crate) enum Progress {
     /// Leases were granted. `is_first` is set if the shards have not been started before.
     Leased { is_first: bool },
-    /// Leases ended without adding to the job, though not through failure.
+    /// Leases ended without a result that counts towards the job's progress, but did not fail.
     Released,
     /// Leases ended without a result.
     Failed,
     /// Results were accepted this long after their assignment.
     Accepted { turnaround_ms: u64 },
-    /// Accepted results were not signed in time, or their tasks run again.
+    /// Accepted results were taken back, because their agent did not sign them in time or their tasks have to run
+    /// again.
     Voided,
-    /// Signed results were folded into an accumulator.
+    /// Signed results were merged into the job's running aggregate.
     Folded,
-    /// Folded results were recalled.
+    /// Results were removed from the job's running aggregate again, because they may be wrong.
     Unfolded,
-    /// Shards with recalled results were queued again.
+    /// Shards whose results were discarded as possibly wrong were queued again.
     Requeued,
     /// Started shards were given up without a result, because their stage will be discarded.
     Skipped,

@@ -11,12 +11,14 @@ pub struct Reused {
     pub changes: Vec<ChangedTasks>,
     /// The checkpoints from which the tasks that are not reused start, sorted by task.
     pub checkpoints: Vec<TaskCheckpoint>,
-    /// See [`TasksResumed::undelivered_count`](forge_event::TasksResumed::undelivered_count).
+    /// The number of tasks whose newest checkpoint never arrived, so that they start from an older one or from the
+    /// beginning. See [`TasksResumed::undelivered_count`](forge_event::TasksResumed::undelivered_count).
     pub undelivered_count: u32,
 }
 
 impl Reused {
-    /// Returns the checkpoint from which a task starts until it has saved its own.
+    /// Returns the earlier job's checkpoint from which a task starts, if any. It applies until the task has saved a
+    /// checkpoint of its own.
     pub fn checkpoint(&self, task: ShardIndex) -> Option<TaskCheckpoint> {
         let position = self.checkpoints.binary_search_by_key(&task, |checkpoint| checkpoint.task).ok()?;
         Some(self.checkpoints[position])

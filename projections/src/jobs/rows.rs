@@ -9,10 +9,11 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The final outcome of a task. A task has at most one row, which never changes once its job
-/// [shows](super::Job::shows) it.
+/// The record of a task's final outcome, called its *row*. A task has at most one row, which never changes once it is
+/// [visible](super::Job::shows) to users.
 ///
-/// Consecutive tasks of one attempt that ended alike are stored as the row of the first. See [`TaskRow::each_task`].
+/// If consecutive tasks ran in one attempt and had the same outcome, only the first task's row is stored.
+/// [`TaskRow::each_task`] expands it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskRow {
     pub job: JobId,
@@ -21,27 +22,32 @@ pub struct TaskRow {
     pub batch: Run,
     /// Orders the rows of all jobs by completion, starting at 1.
     pub sequence: u64,
-    /// The event that finished the task. The projection may be ahead of the state that a reader has.
+    /// The event that finished the task. Readers compare it with their copy of the state, because the rows on disk may
+    /// be newer than that copy.
     pub recorded: EventIndex,
     pub at: Timestamp,
-    /// The agent of the last attempt, which may have been forgotten since. It and `attempt` are 0 for a cancelled task.
+    /// The agent of the last attempt, which may have left the state since. For a cancelled task, `agent` and `attempt`
+    /// are 0.
     pub agent: AgentId,
     pub attempt: AttemptNumber,
-    /// The number under which users see the last attempt.
+    /// The last attempt's number as users see it. Unlike `attempt`, it does not count leases that were taken back
+    /// before they started.
     pub number: AttemptNumber,
-    /// How the attempt began that produced the result, if there is one and its start was recorded.
+    /// When and in which role the attempt that produced the result was assigned. `None` if there is no such attempt, or
+    /// if its assignment was not recorded.
     #[serde(default)]
     pub start: Option<AttemptStart>,
     /// The resource usage up to the checkpoint from which the last attempt resumed.
     pub resumed: TaskUsage,
-    /// The agents whose checkpoints led up to it.
+    /// The agents that saved the checkpoints from which the last attempt resumed.
     #[serde(default)]
     pub resumed_from: Vec<AgentId>,
     pub has_succeeded: bool,
     pub outcome: RowOutcome,
-    /// Set if the task has the result of an earlier job's task.
+    /// If the result is reused from an earlier job, the job and the task that it comes from.
     pub origin: Option<RowOrigin>,
-    /// The program that has produced the result, unless the row was imported.
+    /// The program that produced the result. `None` if that is unknown, as in a row that was converted from an earlier
+    /// format.
     #[serde(default)]
     pub program: Option<ProgramId>,
     /// The other agents that had the same result, if verification has confirmed it.
@@ -50,13 +56,14 @@ pub struct TaskRow {
 }
 
 impl TaskRow {
-    /// Returns the agents on whose word the result rests.
+    /// Returns the agents that this result depends on: those that confirmed it, those whose checkpoints it resumed
+    /// from, and the agent that delivered it.
     pub fn contributors(&self) -> impl Iterator<Item = AgentId> {
         self.confirmed_by.iter().chain(&self.resumed_from).copied().chain([self.agent])
     }
 
-    /// Returns the stored row of reused tasks. It only refers to their origin, and has no result until it is
-    /// [resolved](TaskRow::resolve).
+    /// Returns the record to store for a range of tasks whose results are reused from an earlier job. The record only
+    /// points to that job's tasks, and has no result until it is [resolved](TaskRow::resolve).
     pub fn reference(job: JobId, range: ReusedRange, sequence: u64, recorded: EventIndex) -> TaskRow {
         TaskRow {
             job,
@@ -110,17 +117,20 @@ impl TaskRow {
         })
     }
 
-    /// Returns the job and the number under which the task ran, and under which its attempts are recorded.
+    /// Returns the job and the task number under which the task really ran, and under which its attempts are recorded.
+    /// For a reused result, those are the earlier job's.
     pub fn ran_as(&self) -> (JobId, ShardIndex) {
         self.origin.map_or((self.job, self.task), |origin| (origin.job, origin.task))
     }
 
+    /// Returns the job whose plan describes what the task ran. That is the row's own job unless the result is reused.
     /// See [`RowOrigin::described_by`].
     pub fn described_by(&self) -> JobId {
         self.origin.map_or(self.job, |origin| origin.described_by)
     }
 
-    /// Returns a row for each task of a stored row.
+    /// Expands a stored record, which can cover several consecutive tasks with the same outcome, into one record for
+    /// each task.
     pub fn each_task(self) -> impl DoubleEndedIterator<Item = TaskRow> {
         (self.batch.first..=self.batch.last).map(move |task| TaskRow {
             task,
@@ -144,7 +154,7 @@ pub struct AttemptStart {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EndedAttempt {
     pub lease: LeaseId,
-    /// The number under which users see the attempt. Leases that were taken back unstarted do not count.
+    /// The attempt's number as users see it. Leases that were taken back before they started are not counted.
     pub number: AttemptNumber,
     pub agent: AgentId,
     /// How the attempt began, if that was recorded.
@@ -162,13 +172,14 @@ pub struct EndedAttempt {
 }
 
 impl EndedAttempt {
-    /// Returns whether the hub has stopped the attempt for a reason that leaves its state worth keeping.
+    /// Returns whether the attempt may still upload a final checkpoint. That is so if the hub stopped it because of a
+    /// cancellation or a lack of credits, and not because anything was wrong with it.
     pub(crate) fn may_deliver_checkpoint(&self) -> bool {
         matches!(self.reason, RequeueReason::Cancelled | RequeueReason::Unfunded)
     }
 }
 
-/// The state that an attempt has saved as it ended.
+/// The checkpoint that an attempt saved when it ended, and whether the hub has received it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum AttemptCheckpoint {
     /// The task's agent has announced a checkpoint, which is still on its way or has been lost.

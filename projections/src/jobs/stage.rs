@@ -20,7 +20,8 @@ pub struct Stage {
     pub last: bool,
     /// Whether the stage was planned from results that turned out to be wrong. It then contributes nothing.
     pub discarded: bool,
-    /// Upper bound on the size of the stage's accumulator, which counts against the project's quota.
+    /// Upper bound on the memory for the stage's running aggregate of results, which counts against the project's
+    /// quota.
     pub accumulator_bytes: u64,
     /// Run time of a typical shard, according to the adapter's cost model.
     pub shard_cost_ns: u64,

@@ -6,19 +6,23 @@
 use forge_event::{AgentLink, DurationMs};
 use serde::{Deserialize, Serialize};
 
-/// Tasks count as short while their mean run time is at most this. Short tasks are always prefetched.
+/// Tasks count as short while their mean run time is at most this. Short tasks are always prefetched, that is, sent to
+/// an agent before it has a free CPU.
 const SHORT_MS_MAX: u64 = 1_000;
-/// Tasks that are not short are still prefetched if they take at most this multiple of their network overhead.
-/// `PREFETCHED_MS_MAX` caps that time, because other jobs may have to wait behind prefetched tasks.
+/// Longer tasks are still prefetched (sent to an agent before it has a free CPU) if their run time is at most this
+/// multiple of their network overhead. `PREFETCHED_MS_MAX` caps that run time, because other jobs may have to wait
+/// behind prefetched tasks.
 const OVERHEAD_FACTOR: u64 = 10;
 const PREFETCHED_MS_MAX: u64 = 120_000;
-/// The round trips of a task: its assignment, its download, its upload and its result, with some to spare for loss.
+/// The number of network round trips allowed for one task: for its assignment, its download, its upload and its result,
+/// plus a margin for lost packets.
 pub(crate) const ROUND_TRIPS: u64 = 8;
 /// Minimum number of results before the mean run time is used to predict other tasks.
 const KNOWN_COUNT_MIN: u64 = 4;
 /// Smoothing of the moving mean: each new sample has a weight of `1 / SMOOTHING`.
 const SMOOTHING: u64 = 4;
-/// How long a batch should take. A lease costs the hub and the agent about a millisecond.
+/// The target run time of a batch of short tasks that share one lease. Batching pays off because each lease costs the
+/// hub and the agent about a millisecond.
 const BATCH_US: u64 = 50_000;
 /// Agents round times up to whole milliseconds, which adds this much on average.
 const ROUNDING_US: u64 = 500;
@@ -60,7 +64,8 @@ impl TaskTimes {
         self.are_known() && self.mean_ms <= mean_ms_max
     }
 
-    /// Returns how long a prefetched task may take to start: twice a task's usual time, plus its round trips.
+    /// Returns how long a task that was sent ahead may wait in an agent's queue before it starts: twice a task's usual
+    /// run time, plus the time for its network round trips.
     pub(crate) fn prefetch_timeout(self, link: AgentLink) -> DurationMs {
         let usual_ms = if self.are_worth_prefetching() { self.mean_ms + self.overhead_ms } else { 0 };
         DurationMs(2 * usual_ms.clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX) + ROUND_TRIPS * link.delay_ms())

@@ -12,26 +12,28 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, Failure, JobId, Run, Runs, ShardIndex, Verify};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of disputes that a job keeps.
+/// Maximum number of disputes (tasks for which agents returned different results) that a job keeps on record.
 const DISPUTES_MAX: usize = 200;
 
-/// Who can confirm a result.
+/// Which other agents count as independent enough to confirm the result of one of a job's tasks.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub enum Independence {
-    /// An anchor, or an agent of another provider.
+    /// An agent of another provider, or an anchor (an agent that the operator trusts).
     #[default]
     Provider,
     /// Any other agent, because the job has only one provider.
     Machine,
-    /// A second run on the same agent. Only an imported recheck has this.
+    /// A second run on the same agent. This occurs only in a job that reruns a sample of another job's tasks, and that
+    /// was converted from an earlier format of the state.
     Run,
 }
 
-/// A task whose results have disagreed.
+/// A task for which agents have returned different results.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Dispute {
     pub task: ShardIndex,
-    /// The results, starting with the most frequent. Each is on disk as an ended attempt.
+    /// The agents' results, starting with the most frequent. The full results are on disk, in the records of the
+    /// attempts.
     pub results: Vec<DisputedResult>,
 }
 
@@ -39,29 +41,31 @@ pub struct Dispute {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct DisputedResult {
     pub agent: AgentId,
-    /// The agent's host name, or empty if the agent had been forgotten.
+    /// The agent's host name, or empty if the agent had already been removed from the state.
     pub host: String,
     #[serde(default)]
     pub cpu_class: String,
     pub attempt: AttemptNumber,
-    /// See [`TaskAdapter::product`](crate::adapter::TaskAdapter::product).
+    /// The digest of the task's outputs, by which results are compared. See
+    /// [`TaskAdapter::product`](crate::adapter::TaskAdapter::product).
     pub product: Digest,
     /// Whether a majority had another result.
     pub is_outvoted: bool,
-    /// Whether that majority needed other classes of CPU or models of GPU. The agent then leaves the job, and nothing
-    /// else follows.
+    /// Whether the majority against this result was reached only by counting agents with another CPU class or GPU
+    /// model, whose results may legitimately differ. The agent then gets no more of the job's tasks, but has no other
+    /// penalty.
     #[serde(default)]
     pub is_blameless: bool,
 }
 
-/// What became of the check of a result that stands.
+/// Whether a task's final result was checked by a second run, and with what outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Check {
     NotDue,
     Passed,
     /// Too few independent machines could run the task.
     Skipped,
-    /// The agents agree, but have produced nothing that is compared.
+    /// The agents agree, but the task produced no output that could be compared.
     Empty,
 }
 
@@ -72,7 +76,7 @@ pub struct CheckCounts {
     pub disputed: u64,
     /// Checks that were due, but that too few independent machines could carry out.
     pub skipped: u64,
-    /// Tasks whose attempts have produced nothing that is compared.
+    /// Tasks that ran more than once, but produced no output that could be compared.
     pub empty: u64,
 }
 
@@ -84,17 +88,20 @@ pub struct TaskVerification {
     pub counts: CheckCounts,
     /// Whether any task's results were compared across classes of CPU or models of GPU.
     pub has_mixed_classes: bool,
-    /// The agents that have lost a dispute. They take no further part in the job.
+    /// The agents whose result for some task was outvoted by other agents. They get no more of the job's tasks.
     pub outvoted: Vec<AgentId>,
-    /// The first disputes, and the last one.
+    /// The tasks for which agents returned different results. If there are too many, only the earliest ones and the
+    /// latest one are kept.
     pub disputes: Vec<Arc<Dispute>>,
     /// Whether the job has ended with all of its tasks finished and all of its checks done.
     pub is_complete: bool,
-    /// While the job is unfinished, the tasks whose rows have a result from it.
+    /// The finished tasks whose results this job has computed itself, rather than reused. It is emptied when the job
+    /// ends.
     pub(crate) computed: ShardSet,
-    /// The computed tasks that have failed. A finished job keeps only those that have stopped it early.
+    /// The tasks in `computed` that have failed. A finished job keeps this set only if these failures have stopped it
+    /// early.
     pub(crate) failed: ShardSet,
-    /// The computed tasks behind `counts`.
+    /// The tasks that `counts.confirmed` counts. `skipped` and `empty` do the same for their counters.
     confirmed: ShardSet,
     skipped: ShardSet,
     empty: ShardSet,
@@ -111,32 +118,34 @@ impl Job {
         self.task_verification().map_or(Independence::Machine, |verification| verification.independence)
     }
 
-    /// Returns how many independent machines have to agree for that.
+    /// Returns how many independent machines have to return the same result for a task before the result is confirmed.
     pub(crate) fn agreeing_min(&self) -> usize {
         if let Some(Verify::Quorum { agree }) = self.submitted.verify { agree.into() } else { 2 }
     }
 
-    /// Returns what is compared of a task's result, if the job is verified.
+    /// Returns the part of a task's result that is compared between agents, or `None` if the job is not verified.
     pub(crate) fn product(&self, task: ShardIndex, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<Product> {
         self.task_verification()?;
         Some(self.adapter(adapters).tasks()?.product(&self.tasks()?.policy, task, result))
     }
 
-    /// Returns whether an agent has lost a dispute about one of the job's tasks.
+    /// Returns whether other agents have outvoted `agent`'s result for one of the job's tasks.
     pub fn has_outvoted(&self, agent: AgentId) -> bool {
         self.task_verification().is_some_and(|verification| verification.outvoted.contains(&agent))
     }
 
-    /// Returns whether the job is verified, and has not ended with its verification complete.
+    /// Returns whether the results of the job's tasks are hidden from users. A job that asks for verification hides
+    /// them until it has ended with all of its checks done.
     pub fn withholds_results(&self) -> bool {
         self.submitted.recheck.is_none()
             && self.task_verification().is_some_and(|verification| !verification.is_complete)
     }
 
-    /// Returns whether anyone may see or use one of the job's rows. A row that is not shown can still be replaced.
+    /// Returns whether anyone may see or use `row`, the record of a task's outcome. A row that is still hidden can be
+    /// replaced, if its result turns out to be wrong.
     ///
-    /// A job that stops before its verification is complete shows only what it has reused, and the failures that have
-    /// stopped it.
+    /// A job that stops before its verification is complete shows only the results that it has reused, and the failures
+    /// that have stopped it.
     pub fn shows(&self, row: &TaskRow) -> bool {
         if !self.withholds_results() {
             return true;
@@ -169,7 +178,8 @@ impl Jobs {
         self.update(id, |job| change(job.verification_mut()));
     }
 
-    /// Notes that a task's row has a result from this job.
+    /// Records that a verified job has itself computed the final result of `task`, whether the task succeeded, and the
+    /// outcome of its check.
     pub(crate) fn add_computed(&mut self, id: JobId, task: Run, has_succeeded: bool, check: Check) {
         self.update_verification(id, |state| {
             state.computed.insert(task);
@@ -186,7 +196,8 @@ impl Jobs {
         });
     }
 
-    /// Stops counting the rows of recalled tasks, which their next results replace.
+    /// Takes tasks whose results were discarded as possibly wrong out of the job's counts of finished and checked
+    /// tasks. These tasks run again.
     pub(crate) fn recall_rows(&mut self, id: JobId, tasks: &Runs) {
         // The failures that were about to end the job may be among the recalled rows.
         self.with_failed_tasks.remove(&id);
@@ -202,7 +213,8 @@ impl Jobs {
         });
     }
 
-    /// Records a dispute, and bars the agents that have lost it from the rest of the job.
+    /// Records a task for which agents returned different results, and bars the agents that were outvoted from the rest
+    /// of the job.
     pub(crate) fn add_dispute(&mut self, id: JobId, dispute: Dispute) {
         self.update_verification(id, |verification| {
             for result in dispute.results.iter().filter(|result| result.is_outvoted) {
@@ -216,7 +228,8 @@ impl Jobs {
         });
     }
 
-    /// Settles which rows a job that has just ended [shows](Job::shows), and counts only those.
+    /// Fixes which task outcomes a verified job that has just ended [shows](Job::shows) to users, and reduces its task
+    /// counts to those outcomes.
     ///
     /// `is_complete` says that all of the job's tasks have finished and all of its checks are done.
     pub(crate) fn end_verification(&mut self, id: JobId, is_complete: bool) {

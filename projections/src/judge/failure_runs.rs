@@ -1,4 +1,4 @@
-//! Judges the machines that run tasks in place, which work in the user's own folder.
+//! Detects broken machines among those that run tasks *in place*, that is, directly in the user's own folder.
 //!
 //! Such a task is never run twice, so no other agent can contradict its failure. The judge compares different tasks
 //! of the same *work* instead: one user's tasks with the same script or command line, in whichever job.
@@ -16,31 +16,36 @@ use alloc::vec::Vec;
 use forge_event::{DurationMs, Elapsed, ProgramId, UserId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of one user's runs. The stalest makes room for a new one.
+/// Maximum number of streaks of failures that are tracked for one user. Beyond that, the streak whose last failure is
+/// oldest is dropped.
 const USER_RUNS_MAX: usize = 1024;
 
-/// Tasks that can be compared with each other.
+/// Identifies one user's tasks that run the same program, in whichever job. A machine that fails such tasks is compared
+/// with other machines that run them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Work {
     pub user: UserId,
     pub program: ProgramId,
 }
 
-/// A machine's failures since its last success.
+/// A streak of consecutive failures on one machine, since its last success.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 struct FailureRun {
     count: u32,
-    /// When the last of them happened, and how long its task had run.
+    /// When the latest failure happened. `lasted` is how long that task had run.
     failed_at: Elapsed,
     lasted: DurationMs,
-    /// Whether another machine has succeeded at the same work since the first of them.
+    /// Whether another machine has run the same user's program successfully since the streak began.
     is_contradicted: bool,
-    /// How often the machine has failed again after an exclusion.
+    /// How often the machine has failed again after it had been barred from this work for a while.
     relapse_count: u32,
 }
 
 impl FailureRun {
-    /// Returns when the machine's exclusion ends, or `None` if no other machine has done better.
+    /// Returns until when the machine gets no more of this work, or `None` if no other machine has done better at it.
+    ///
+    /// Another machine has done better if it has succeeded, or if `running_elsewhere`, the time that it has been
+    /// running the work, is much longer than the failed task lasted.
     fn excluded_until(&self, running_elsewhere: impl FnOnce() -> DurationMs) -> Option<Elapsed> {
         let outlasting_ms = self.lasted.0.saturating_mul(OUTLASTING_FACTOR).max(SHORT_DELAY.0);
         let is_compared = self.is_contradicted || running_elsewhere().0 >= outlasting_ms;
@@ -49,7 +54,7 @@ impl FailureRun {
     }
 }
 
-/// For how long a machine gets no task of some work.
+/// How long a machine that keeps failing a user's tasks has to wait before it gets another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Delay {
     pub until: Elapsed,
@@ -57,10 +62,10 @@ pub struct Delay {
     pub is_compared: bool,
 }
 
-/// The runs of failures, by user, machine and program.
+/// The streaks of consecutive failures of tasks that run in the user's own folder, by user, machine and program.
 ///
-/// The run without a program counts all of a user's tasks on a machine. It only ever causes the short delay, which
-/// slows a broken machine down even if every job has another command line.
+/// The streak whose program is `None` counts all of a user's tasks on a machine. It only ever causes the short delay,
+/// which slows a broken machine down even if every job has a different command line.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct FailureRuns {
     runs: CowMap<(UserId, (String, Option<ProgramId>)), FailureRun>,
@@ -69,7 +74,8 @@ pub struct FailureRuns {
 impl_root!(FailureRuns { runs });
 
 impl FailureRuns {
-    /// Returns a run, if it is long enough to matter.
+    /// Returns a machine's streak of failures for a user and a program, if the streak is long enough to delay the
+    /// machine.
     fn get(&self, user: UserId, machine: &str, program: Option<ProgramId>) -> Option<&FailureRun> {
         self.runs.get(&(user, (machine.into(), program))).filter(|run| run.count >= FAILURES_IN_ROW_MIN)
     }
@@ -79,7 +85,8 @@ impl FailureRuns {
         [Some(work.program), None].into_iter().any(|program| self.get(work.user, machine, program).is_some())
     }
 
-    /// Ends a machine's runs, and contradicts those of the other machines with this work.
+    /// Records that a task has succeeded on `machine`. This ends the machine's own streaks of failures. It also shows
+    /// that the program can work, so other machines that keep failing it are marked as being at fault.
     pub fn count_success(&mut self, work: Work, machine: &str) {
         for program in [Some(work.program), None] {
             self.runs.remove(&(work.user, (machine.into(), program)));
@@ -118,10 +125,11 @@ impl FailureRuns {
         }
     }
 
-    /// Returns how long a machine has to wait for its next task of some work, or `None` if it need not wait.
+    /// Returns how long a machine that keeps failing has to wait for its next task of `work`, or `None` if it need not
+    /// wait.
     ///
-    /// `started_at` is when it has last started one of the user's tasks that is still running. For `running_elsewhere`,
-    /// see [`FailureRuns::count_failure`].
+    /// `started_at` is when the machine last started one of the user's tasks that is still running. For
+    /// `running_elsewhere`, see [`FailureRuns::count_failure`].
     pub fn delay(
         &self,
         (work, machine): (Work, &str),

@@ -24,10 +24,11 @@
 //!
 //! # Invariants
 //!
-//! * An agent is kept from work for more than a few seconds only if another has done better on the same work.
-//! * Others' failures never count against an agent outside the job in which they happened.
-//! * Only agents of its own class can get an agent restricted.
-//! * A task whose votes allow no clear verdict fails as undecided. The judge never guesses.
+//! * An agent is kept from work for more than a few seconds only if another agent has done better on the same work.
+//! * If a task succeeds on one agent and fails on the others, their failures never count against that agent outside the
+//!   job.
+//! * An agent is restricted to verified work only if it is outvoted by agents with its own CPU class and GPU model.
+//! * If a task's results allow no clear verdict, the task fails as undecided. The judge never guesses.
 
 mod failure_runs;
 mod poll;

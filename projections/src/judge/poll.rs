@@ -24,14 +24,15 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use forge_event::{AgentId, Digest, ProviderId};
 
-/// Agents whose agreement counts once.
+/// The party that casts a vote on a task's result: a whole provider, or a single agent. Agents that map to the same
+/// `Voter` are not independent, so they count as one when they agree.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Voter {
     Provider(ProviderId),
     Agent(AgentId),
 }
 
-/// Returns whether at least `quorum` of these voters differ.
+/// Returns whether `voters` contains at least `quorum` distinct voters.
 pub fn has_quorum(voters: impl IntoIterator<Item = Voter>, quorum: usize) -> bool {
     let mut distinct = BTreeSet::new();
     voters.into_iter().any(|voter| {
@@ -59,7 +60,7 @@ pub struct Vote<'a> {
     pub product: Digest,
     /// Whether the task has failed by reaching its time limit.
     pub has_timed_out: bool,
-    /// Whether this result may not stand unless another agent confirms it.
+    /// Whether this result may become the task's outcome only if another agent confirms it.
     pub needs_confirmation: bool,
 }
 
@@ -69,19 +70,19 @@ impl Vote<'_> {
     }
 }
 
-/// Whether a task could get another vote.
+/// Whether another agent could run a task, to confirm or contradict the results so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Prospect {
-    /// An agent can vote now.
+    /// A suitable agent is connected now.
     Available,
-    /// No agent can vote now, but the job should wait for one, for example because a pool can start it.
+    /// No suitable agent is connected, but the job should wait for one, for example because a pool can start it.
     Expected,
-    /// No agent can vote now, and the job may wait for one if it has to.
+    /// No suitable agent is connected. The job waits for one only if the result must not stand unconfirmed.
     Possible,
     None,
 }
 
-/// What becomes of a task that has votes.
+/// The decision about a task after comparing the results that agents have returned for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
     RunAgain,
@@ -89,26 +90,30 @@ pub enum Verdict {
         agreeing: Vec<AgentId>,
         outvoted: Vec<AgentId>,
     },
-    /// The result of these agents stands, although they have no quorum.
+    /// The result of these agents becomes the task's outcome, although too few independent agents have confirmed it.
     Unconfirmed {
         agreeing: Vec<AgentId>,
     },
-    /// No result stands, so the task fails.
+    /// None of the results can be trusted over the others, so the task fails.
     Undecided,
 }
 
-/// What follows for an outvoted agent. In each case it leaves the job, and its other tasks there run again.
+/// The consequences for an agent whose result other agents have outvoted. In every case, the agent gets no more of the
+/// job's tasks, and the job's other tasks that it has computed run again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Penalty {
-    /// Nothing else. The quorum needed agents of other classes, whose results may rightly differ.
+    /// No further consequences, because the majority relied on agents with other hardware, whose results may
+    /// legitimately differ.
     Blameless,
-    /// Nothing outside the job. The others have failed, and may only lack a library that this agent has.
+    /// No consequences outside the job. The majority consists of failures, and those agents may only lack a library
+    /// that this agent has.
     WithinJob,
-    /// The agent is restricted to verified work in the project, and its results of this program are recalled.
+    /// The agent gets only verified work in the project, and its other results of the same program are marked as
+    /// untrustworthy.
     WithinProject,
 }
 
-/// The votes on one task.
+/// The results that different agents have returned for one task, counted as votes to decide which result is right.
 pub struct Poll<'a> {
     /// The groups of votes that agree, largest first. Groups of one size are in the order of their first votes.
     groups: Vec<Vec<Vote<'a>>>,
@@ -121,8 +126,9 @@ fn agents_of(group: &[Vote<'_>]) -> Vec<AgentId> {
 }
 
 impl<'a> Poll<'a> {
-    /// Groups a task's votes, which are given oldest first. `quorum` voters have to agree, and `abstention_count`
-    /// agents have tried the task without voting.
+    /// Groups a task's results (`votes`, oldest first) by agreement. `quorum` is the number of independent voters that
+    /// have to agree, and `abstention_count` is the number of agents that have tried the task without returning a
+    /// result.
     pub fn new(votes: impl IntoIterator<Item = Vote<'a>>, quorum: usize, abstention_count: usize) -> Poll<'a> {
         let mut groups: Vec<Vec<Vote<'a>>> = Vec::new();
         for vote in votes {
@@ -149,12 +155,13 @@ impl<'a> Poll<'a> {
         self.groups.len() > 1
     }
 
-    /// Returns whether another result has more votes than this one.
+    /// Returns whether some other result has more votes than the result of `vote`.
     pub fn is_outnumbered(&self, vote: &Vote<'_>) -> bool {
         !self.leading_groups().any(|group| group[0].agrees_with(vote))
     }
 
-    /// Returns whether a voter's agreement would bring one of the leading results closer to being confirmed.
+    /// Returns whether a vote from `voter` could help to confirm one of the results with the most votes. It could not
+    /// if that voter already supports all of those results.
     pub fn would_count(&self, voter: Voter) -> bool {
         self.is_empty() || self.leading_groups().any(|group| group.iter().all(|vote| vote.voter != voter))
     }
@@ -163,9 +170,11 @@ impl<'a> Poll<'a> {
         self.groups.iter().take_while(|group| group.len() == self.groups[0].len())
     }
 
-    /// Returns the verdict on the task.
+    /// Decides whether one of the task's results stands, whether the task has to run again, or whether it fails as
+    /// undecided.
     ///
-    /// `can_spare` says whether the job can do without some agents, and `prospect` whether another could vote.
+    /// `can_spare` says whether the job can do without the given agents, which would be outvoted. `prospect` says
+    /// whether another agent could run the task.
     pub fn verdict(&self, can_spare: impl FnOnce(&[AgentId]) -> bool, prospect: impl FnOnce() -> Prospect) -> Verdict {
         let Some(leading) = self.groups.first() else { return Verdict::RunAgain };
         let successes_outside = |group: &[Vote<'_>]| {
@@ -207,7 +216,8 @@ impl<'a> Poll<'a> {
         Verdict::Unconfirmed { agreeing: agents_of(leading) }
     }
 
-    /// Returns the penalty for a vote that the `agreeing` agents have outvoted.
+    /// Returns the consequences for the agent that cast `outvoted`, after the `agreeing` agents have confirmed a
+    /// different result.
     pub fn penalty(&self, outvoted: &Vote<'_>, agreeing: &[AgentId]) -> Penalty {
         let winners = || self.votes().filter(|vote| agreeing.contains(&vote.agent));
         let alike = winners().filter(|vote| vote.class == outvoted.class);

@@ -23,66 +23,71 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ShardIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of jobs that are remembered as having excluded one agent.
+/// For each agent, the hub remembers at most this many jobs that have excluded the agent from their tasks.
 const JOBS_PER_AGENT_MAX: usize = 16;
 
-/// What became of the last of an agent's successes that was checked.
+/// The outcome of the latest spot check of one of an agent's successful tasks in a job.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 enum LastCheck {
     #[default]
     None,
-    /// Its first check has no verdict yet.
+    /// The agent's first success is being checked, and the check has no outcome yet.
     Pending,
     Agreed,
     Disputed,
-    /// Several agents had another result, but were not independent enough to outvote it. This is permanent.
+    /// Several agents returned a different result, but were not independent enough to outvote this agent. The agent
+    /// stays in this state for the rest of the job.
     Outnumbered,
 }
 
-/// What it takes for a result to stand.
+/// What has to happen before the outcome that an agent reports for a task becomes final.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Need {
     Nothing,
-    /// The agent's earlier reports have to hold.
+    /// The agent's earlier outcomes, which are still being checked, have to be upheld.
     EarlierVerdicts,
     /// Another agent has to run the task.
     Verifier,
 }
 
-/// How much an agent's failure would say about a task, best first. Broken agents are always free, so they would
-/// otherwise confirm each other's failures.
+/// How well an agent is working in a job, best first, and so how much it would mean if a rerun of a failed task failed
+/// there too. Broken agents are always free, so without this ranking they would confirm each other's failures.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Health {
     #[default]
     Working,
-    /// The agent is running its first tasks of the job, or has nothing to do.
+    /// None of the agent's attempts in this job has ended yet, and the agent is running its first tasks of the job or
+    /// is idle.
     Untested,
     Unknown,
     Contradicted,
 }
 
-/// One agent's record in one job.
+/// How one agent has performed in one job of tasks: its successes, its failures, and how often other agents did better.
+/// It is used to detect broken machines.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 #[serde(default)]
 pub struct TrackRecord {
-    /// The tasks for which the agent's report awaits a verdict, oldest first.
+    /// The tasks for which the outcome that this agent has reported is not final yet, oldest first.
     pub unsettled: Vec<ShardIndex>,
     /// The number of tasks for which the agent had the first result.
     pub(crate) task_count: u64,
-    /// The number of its failures that were repeated to test it.
+    /// The number of the agent's failed tasks that were rerun on another agent, to test whether this agent was at
+    /// fault.
     repeat_count: u64,
     pub(crate) success_count: u64,
     failures_in_row: u32,
-    /// The assignment of the first of those failures.
+    /// The event that assigned the first attempt in the agent's current streak of failures.
     failing_since: EventIndex,
-    /// The end of the latest failure.
+    /// When the agent's latest failed attempt ended.
     failed_at: Timestamp,
 
-    /// How often a task has fared better elsewhere. No success resets this.
+    /// How often a task has had a better outcome on another agent than on this one. A success does not reset the count.
     pub(crate) contradiction_count: u64,
-    /// The first two agents that have contradicted this one.
+    /// The first two agents on which a task has had a better outcome than on this agent.
     pub(crate) contradicted_by: Vec<AgentId>,
-    /// The end of the last attempt without a result that counted as a contradiction.
+    /// The event that ended the agent's last lost attempt (one without a result) that was added to
+    /// `contradiction_count`.
     last_counted_loss: EventIndex,
     #[serde(rename = "set_aside_count")]
     pub(crate) exclusion_count: u32,
@@ -90,16 +95,16 @@ pub struct TrackRecord {
     pub excluded_until: Option<Elapsed>,
 
     last_check: LastCheck,
-    /// Whether it has saved a checkpoint, or computed or confirmed any row that has succeeded.
+    /// Whether the agent has saved a checkpoint in this job, or has computed or confirmed any successful task.
     #[serde(alias = "has_succeeded")]
     pub(crate) has_contributed: bool,
-    /// In a verified job, the tasks whose rows it has computed or confirmed.
+    /// In a verified job, the tasks whose final results this agent has computed or confirmed.
     pub(crate) rows: ShardSet,
 }
 
 impl TrackRecord {
-    /// Extends or ends the agent's run of failures. A success that began before them says nothing about them, because
-    /// the agent may have broken since.
+    /// Records the end of an attempt, which extends or ends the agent's streak of failures. A success does not end the
+    /// streak if its attempt began before the failures did, because the agent may have broken since.
     pub(crate) fn count_ending(&mut self, ended: &EndedAttempt, has_succeeded: bool) {
         // If the attempt's start was not recorded, the event that ended it stands in.
         let assigned = ended.start.map_or(ended.recorded, |start| start.index);
@@ -114,9 +119,10 @@ impl TrackRecord {
         }
     }
 
-    /// Counts the contradiction of a report. Attempts that were lost together, as in a reboot, count once.
+    /// Counts a *contradiction*: a task has had a better outcome on the agents in `by` than the outcome in this agent's
+    /// `report`.
     ///
-    /// `by` has the agents that had the result which stands.
+    /// Attempts that were lost together, as in a reboot, count only once.
     pub(crate) fn contradict(&mut self, report: &ReportedOutcome, by: &[AgentId]) {
         // The rules ask only whether more than one agent has contradicted this one, so two are enough to remember.
         for agent in by {
@@ -154,10 +160,11 @@ impl TrackRecord {
         }
     }
 
-    /// Records that a task which this agent has succeeded at is undecided.
+    /// Records that other agents have disagreed with a result of this agent, and that no majority has settled the
+    /// matter. `is_outnumbered` means that another result had more votes.
     ///
-    /// Returns whether that casts new doubt on its other rows, which may never have been checked. It does if this was
-    /// the agent's first check, or if the agent is outnumbered for the first time.
+    /// Returns whether that casts new doubt on the agent's other results, which may never have been checked. It does if
+    /// this was the agent's first check, or if the agent is outnumbered for the first time.
     pub(crate) fn count_dispute(&mut self, is_outnumbered: bool) -> bool {
         let previous = self.last_check;
         if previous == LastCheck::Outnumbered {
@@ -167,7 +174,8 @@ impl TrackRecord {
         is_outnumbered || previous == LastCheck::Pending
     }
 
-    /// Returns what the agent adds to the norm of its job. One that has been excluded is not normal.
+    /// Returns the counts that this agent adds to its job's totals, against which each agent is compared. An agent that
+    /// the job has ever excluded adds nothing, because it is not typical.
     fn summary(&self) -> Summary {
         if self.exclusion_count > 0 {
             return Summary::default();
@@ -182,19 +190,23 @@ struct Summary {
     contradictions: u64,
 }
 
-/// The records of all agents in all unfinished jobs.
+/// How each agent has performed in each unfinished job of tasks, which is used to detect broken machines.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 #[serde(default)]
 pub struct TrackRecords {
     records: CowMap<(JobId, AgentId), TrackRecord>,
-    /// The sum of each job's summaries.
+    /// For each job, the total successes and contradictions (tasks that did better elsewhere) of its agents. Each agent
+    /// is compared against these totals.
     norms: CowMap<JobId, Summary>,
-    /// The agents that have unsettled reports or are excluded.
+    /// The agents that the rules have to look at again, by job: those with reported outcomes that are not final yet,
+    /// and those that the job currently excludes.
     watched: CowSet<(JobId, AgentId)>,
-    /// The latest jobs that have excluded each agent. This only informs people.
+    /// For each agent, the latest jobs that have excluded it from their tasks. This is only displayed, and affects no
+    /// decision.
     #[serde(rename = "set_aside_by")]
     excluded_by: CowMap<AgentId, Vec<(JobId, Timestamp)>>,
-    /// The records for tasks in place, which outlast their jobs.
+    /// The streaks of failures of tasks that run in a user's own folder. Unlike the other records, these are kept after
+    /// their jobs have finished.
     pub(crate) in_place: FailureRuns,
 }
 
@@ -206,27 +218,32 @@ impl TrackRecords {
         self.records.get(&(job, agent))
     }
 
-    /// Returns the tasks for which an agent's report awaits a verdict, oldest first.
+    /// Returns the tasks of a job for which the outcome that `agent` has reported is not final yet, oldest first.
     pub fn unsettled(&self, job: JobId, agent: AgentId) -> &[ShardIndex] {
         self.get(job, agent).map_or(&[], |record| &record.unsettled)
     }
 
-    /// Returns the agents that have unsettled reports in a job, or that it has excluded.
+    /// Returns the agents that have reported outcomes in a job which are not final yet, or that the job currently
+    /// excludes from its tasks.
     pub fn watched_in(&self, job: JobId) -> impl Iterator<Item = AgentId> {
         self.watched.of(job).copied()
     }
 
-    /// Returns a [sample](CowMap::sample) of the watched agents of all jobs, and whether it leaves any out.
+    /// Returns a [sample](CowMap::sample) of the agents that `watched_in` returns, over all jobs and each with its job.
+    /// The boolean says whether any were left out.
     pub(crate) fn sample(&self, count: usize, random: Random) -> (Vec<(JobId, AgentId)>, bool) {
         self.watched.sample(&(JobId(u64::MAX), AgentId(u64::MAX)), count, random)
     }
 
-    /// Returns the agents behind a job's checkpoints and successful rows, in ascending order.
+    /// Returns the agents that have saved a job's checkpoints, or computed or confirmed its successful tasks, in
+    /// ascending order.
     pub(crate) fn contributors(&self, job: JobId) -> impl Iterator<Item = AgentId> {
         self.records.of(job).filter(|(_, record)| record.has_contributed).map(|(agent, _)| *agent)
     }
 
-    /// Returns whether an agent has over twice as many contradictions per success as its peers, and `margin` more.
+    /// Returns whether an agent fails unusually often in a job. Its number of contradictions (tasks that did better on
+    /// another agent) must exceed twice what its successes would predict at the other agents' rate, by more than
+    /// `margin`.
     fn stands_out(&self, job: JobId, agent: AgentId, margin: u64) -> bool {
         let Some(record) = self.get(job, agent) else { return false };
         let norm = self.norms.get(&job).copied().unwrap_or_default();
@@ -259,7 +276,8 @@ impl TrackRecords {
         })
     }
 
-    /// Rates an agent as the verifier of a failure. `is_elsewhere` says that it is busy with nothing but other jobs.
+    /// Rates how useful an agent would be for rerunning a task that has failed elsewhere. `is_elsewhere` means that the
+    /// agent is busy, and only with other jobs.
     pub(crate) fn health(&self, job: JobId, agent: AgentId, is_elsewhere: bool) -> Health {
         match self.get(job, agent) {
             Some(_) if !self.is_believed(job, agent) => Health::Contradicted,
@@ -269,23 +287,27 @@ impl TrackRecords {
         }
     }
 
-    /// Returns whether an agent with this many CPUs has too many reports that await a verdict.
+    /// Returns whether an agent with this many CPUs has so many outcomes in a job that are not final yet that it should
+    /// be given tasks more slowly.
     pub(crate) fn is_backlogged(&self, job: JobId, agent: AgentId, cpus: u32) -> bool {
         self.unsettled(job, agent).len() >= UNSETTLED_PER_CPU_MAX * cpus as usize
     }
 
-    /// Returns when a backlogged agent gets the next task of an unverified job, or `None` if it has to await verdicts.
+    /// Returns when an agent with many unconfirmed failures in an unverified job may get its next task, or `None` if it
+    /// has to wait until those failures have been checked.
     ///
-    /// Nothing shows yet that the agent is at fault, and the agents that could show it may be busy for hours.
+    /// Such an agent is normally only slowed down, because nothing shows yet that it is at fault, and the agents that
+    /// could show it may be busy for hours.
     pub(crate) fn end_of_delay(&self, job: JobId, agent: AgentId) -> Option<Timestamp> {
         let record = self.get(job, agent).filter(|record| record.unsettled.len() < UNSETTLED_MAX)?;
         self.is_believed(job, agent).then(|| record.failed_at.after(SHORT_DELAY))
     }
 
-    /// Returns for how long a job should exclude an agent that has just been contradicted, if at all.
+    /// Returns for how long a job should give no tasks to an agent, after one of the agent's failed tasks has done
+    /// better elsewhere. Returns `None` if the agent should not be excluded.
     ///
-    /// `lost` is the time that the contradicted attempt took, and `excluded_count` the number of agents that the job
-    /// already does without. `has_peers` says whether at least so many other agents get the job's tasks.
+    /// `lost` is the time that the failed attempt took, and `excluded_count` is the number of agents that the job
+    /// already excludes. `has_peers(n)` says whether at least `n` other agents get the job's tasks.
     pub(crate) fn exclusion(
         &self,
         (job, agent): (JobId, AgentId),
@@ -295,7 +317,8 @@ impl TrackRecords {
     ) -> Option<DurationMs> {
         let record = self.get(job, agent)?;
         let is_due = self.stands_out(job, agent, CHANCE_MARGIN)
-            // One agent that always reports success contradicts all others.
+            // Require two different agents to have done better, if there are that many. Otherwise one agent that always
+            // reports success could get all others excluded.
             && (record.contradicted_by.len() >= 2 || !has_peers(2))
             // A program that fails at random contradicts every agent, so at least half of them keep working.
             && has_peers(excluded_count + 1)
@@ -304,7 +327,7 @@ impl TrackRecords {
         is_due.then(|| DurationMs(first_ms << record.exclusion_count.min(DOUBLINGS_MAX)))
     }
 
-    /// Changes an agent's record for a job, and updates the job's norm by the difference.
+    /// Changes an agent's record for a job, and updates the job's totals over all agents to match.
     pub(crate) fn update<T>(&mut self, job: JobId, agent: AgentId, change: impl FnOnce(&mut TrackRecord) -> T) -> T {
         let record = self.records.get_or_default((job, agent));
         let old = record.summary();
@@ -320,7 +343,8 @@ impl TrackRecords {
         outcome
     }
 
-    /// Returns the latest jobs that have excluded an agent, newest first.
+    /// Returns the latest jobs that have excluded an agent from their tasks, with the time of each exclusion, newest
+    /// first.
     pub fn excluded_by(&self, agent: AgentId) -> &[(JobId, Timestamp)] {
         self.excluded_by.get(&agent).map_or(&[], |jobs| jobs)
     }

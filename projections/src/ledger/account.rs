@@ -55,7 +55,7 @@ impl Split {
         Split { charge, payout, fee, verification }
     }
 
-    /// Returns the part of the charge that the hub keeps.
+    /// Returns the part of the charge that the hub keeps, which is everything except the provider's payout.
     pub fn hub_share(&self) -> u128 {
         self.charge - self.payout
     }
@@ -64,10 +64,10 @@ impl Split {
         self.hub_share() - self.fee - self.verification
     }
 
-    /// Returns the entries that change what `payer` has paid from `self` to `after`.
+    /// Returns the ledger entries that change a payment by `payer` from the amounts in `self` to those in `after`.
     ///
-    /// The hub pays for its own spot checks and reruns from [`Account::HubVerification`], and then only the payout
-    /// moves.
+    /// If the payer is [`Account::HubVerification`], from which the hub pays for its own spot checks and reruns, only
+    /// the provider's payout is transferred.
     pub fn entries_to(self, after: Split, payer: Account, provider: ProviderId) -> Vec<Entry> {
         let change = |part: fn(&Split) -> u128| signed(part(&after)) - signed(part(&self));
         let payout = change(|split| split.payout);

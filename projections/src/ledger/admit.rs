@@ -37,12 +37,13 @@ impl Ledger {
     fn admit_prices(&self, e: &PricesChanged, adapters: &dyn Adapters) -> Admitted {
         let next_version = self.prices().map_or(1, |table| table.version + 1);
         ensure(e.version == next_version, || {
-            Rejection::invalid_transition("set the prices", "they have just been changed; try again")
+            Rejection::invalid_transition("set the prices", "another request has just changed them; try again")
         })?;
         let is_valid = |rate: &Rate| rate.den > 0 && rate.num < 1 << 27 && rate.den < 1 << 27;
         let are_known = e.prices.iter().all(|(kind, rate)| adapters.newest(kind).is_some() && is_valid(rate));
         ensure(are_known && e.prices.is_sorted_by(|a, b| a.0 < b.0), || {
-            let detail = "must list known kinds once each, with a numerator and denominator below 2^27";
+            let detail = "must list known kinds of job once each, and each price must have a numerator and denominator \
+                below 2^27";
             Rejection::out_of_range("/prices", detail)
         })?;
         let shares = [e.payout, e.fee, e.verification];
@@ -72,12 +73,13 @@ impl Ledger {
         ensure(e.amount.0 > 0 && e.amount <= payable, || {
             let mut detail = format!("provider {} can request up to {payable} credits", e.provider);
             if let held @ 1.. = self.balance(Account::ProviderHeld(e.provider)) {
-                detail += &format!("; another {} are still held", signed(held));
+                detail += &format!("; another {} are still held back and become payable later", signed(held));
             }
             Rejection::out_of_range("/amount", detail)
         })?;
         let Some((pending, _)) = self.pending_payout(e.provider) else { return Ok(()) };
-        let reason = format!("payout {pending} of provider {} is still waiting for an operator", e.provider);
+        let reason =
+            format!("payout {pending} of provider {} is still waiting for an operator to pay or return it", e.provider);
         Err(Rejection::invalid_transition("request another payout", reason))
     }
 

@@ -99,8 +99,8 @@ impl Ledger {
         entries
     }
 
-    /// Adds an event that moves a provider's earnings to the daily totals. The earnings themselves are added when their
-    /// results are signed.
+    /// Updates the daily totals for statements with an event that moves a provider's earnings, such as a forfeit or a
+    /// payout. New earnings are not added here, but when their results are signed.
     fn add_to_books(&mut self, event: &Event, at: Timestamp) {
         let books = &mut self.books;
         let nothing = EarningsSums::default();
@@ -135,7 +135,7 @@ impl Ledger {
         self.pending_payouts.remove(&payout.provider);
     }
 
-    /// Adds a transfer's entries to the balances, and to the projects' escrow totals.
+    /// Adds a transfer's entries to the account balances, and to each project's total of credits reserved for jobs.
     fn post(&mut self, entries: &[Entry], jobs: &Jobs) {
         assert!(entries.iter().map(|entry| entry.amount).sum::<i128>() == 0, "a transfer must balance: {entries:?}");
         for &Entry { account, amount } in entries {
@@ -163,7 +163,8 @@ impl Ledger {
         budget.0 = budget.0.checked_sub(amount).expect("a verification budget must not be overdrawn");
     }
 
-    /// Moves some of what an agent has earned from a project into that project's verification budget.
+    /// Takes `amount` from the held earnings that an agent has from a project, and adds it to that project's
+    /// verification budget, from which the hub pays for spot checks and reruns.
     fn take_holdback(&mut self, agent: AgentId, project: ProjectId, amount: Credits) {
         self.holdback.take(agent, project, amount);
         self.add_to_budget(project, amount.0);
@@ -173,7 +174,8 @@ impl Ledger {
         Split::new(self.table(accrual.prices), accrual.rate, count)
     }
 
-    /// Subtracts `count` signed or voided results from an accrual's unsigned count, and returns its previous state.
+    /// Records that `count` results of the payment `id` have been signed, or voided for lack of a signature. Returns
+    /// the payment's record as it was before.
     fn resolve(&mut self, id: TransferId, count: u64, resolution: Resolution) -> Accrual {
         let accrual = self.accruals.get_mut(&id).expect("an accrual is kept while it has unsigned results");
         let before = accrual.clone();
@@ -215,7 +217,8 @@ impl Ledger {
         before.entries_to(after, payer, accrual.provider)
     }
 
-    /// Records what each agent misses through a void. `accrual` is the payment as it was before.
+    /// Adds to the daily totals the pay that each agent loses because it did not sign its results in time. `accrual` is
+    /// the record of the payment before it was reversed.
     fn add_missed_pay_to_books(&mut self, e: &CreditVoided, accrual: &Accrual, at: Timestamp) {
         let mut count = accrual.count;
         for results in &e.results {
@@ -227,10 +230,11 @@ impl Ledger {
         }
     }
 
-    /// Moves the pay for `count` newly signed results of an accrual into the agent's holdback, and the hub's share into
-    /// the verification budget. The hub must not spend it earlier, because voiding a result refunds the whole charge.
+    /// Records that an agent has signed `count` of the results that the payment `id` covers.
     ///
-    /// `id` is the accrual.
+    /// The agent's pay for them joins its held earnings, which become payable after the holding period. The hub's share
+    /// joins the project's budget for spot checks. The hub must not spend that share earlier, because the whole charge
+    /// is refunded if a result is never signed.
     pub(crate) fn hold_back(&mut self, agent: AgentId, id: TransferId, count: u64, terms: HoldingTerms, now: Now) {
         // `resolve` returns the accrual as it was before these results were signed.
         let accrual = self.resolve(id, count, Resolution::Signed);
@@ -248,12 +252,14 @@ impl Ledger {
         self.books.add_to_agent(accrual.provider, agent, now.at, sums);
     }
 
-    /// Removes releasable earnings from an agent's holdback, and returns the last event that added to them.
+    /// Removes the part of an agent's held earnings whose holding period has ended by `at`, and returns the last event
+    /// that added to that part.
     pub(crate) fn release_holdback(&mut self, agent: AgentId, at: Elapsed) -> Option<EventIndex> {
         self.holdback.release(agent, at)
     }
 
-    /// Stops or resumes the release of an agent's holdback by expiry.
+    /// Freezes or unfreezes an agent's held earnings. Frozen earnings do not become payable when their holding period
+    /// ends.
     pub(crate) fn set_holdback_frozen(&mut self, agent: AgentId, is_frozen: bool) {
         self.holdback.set_frozen(agent, is_frozen);
     }
@@ -262,7 +268,8 @@ impl Ledger {
         self.shard_costs.insert(stage, costs);
     }
 
-    /// Records that `reserved` was reserved for a job's current stage, and that the rest of its `price` was prepaid.
+    /// Records the funding of a job's current stage. `reserved` credits were newly reserved. The rest of the stage's
+    /// `price` is covered by what the job has already paid for discarded stages.
     ///
     /// Call it before the job's own record counts this stage as funded, because `job.funding` must still have the price
     /// of the earlier stages.
@@ -298,10 +305,12 @@ impl Ledger {
         }
     }
 
-    /// Forgets a job's stages after `last_valid`, counts what it paid for them as prepaid, and returns the price of the
-    /// others. The job's whole escrow is about to be released, including its spot check funds.
+    /// Drops the cost records of a job's stages after `last_valid`, which are being discarded, and returns the price of
+    /// the remaining stages. What the job has paid for the discarded stages is credited towards the stages that replace
+    /// them. The job's funds for spot checks are cleared too, because all of its reserved credits are about to be
+    /// released.
     ///
-    /// Returns `None`, and leaves the prepaid amount as it is, if no stage after `last_valid` has been funded.
+    /// Returns `None`, and credits nothing, if no stage after `last_valid` has been funded.
     pub(crate) fn discard_stages_after(&mut self, id: JobId, job: &Job, last_valid: u16) -> Option<Credits> {
         for stage in last_valid + 1..job.stages.len() as u16 {
             self.shard_costs.remove(&(id, stage));
@@ -319,7 +328,8 @@ impl Ledger {
         self.prepaid.remove(&id);
     }
 
-    /// Returns by how much the entries of an accrual, a void or a refund raise what the job has been charged.
+    /// Returns by how many micro-credits the entries of a payment, a reversal or a refund raise a job's total charge.
+    /// The amount is negative if they lower it.
     pub(crate) fn charged_by(entries: &[Entry]) -> i128 {
         let is_client = |entry: &&Entry| matches!(entry.account, Account::JobEscrow(_) | Account::ProjectAvailable(_));
         -entries.iter().filter(is_client).map(|entry| entry.amount).sum::<i128>()

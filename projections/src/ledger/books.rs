@@ -21,7 +21,8 @@ use core::ops::AddAssign;
 use forge_event::{AgentId, ProjectId, ProviderId, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of a provider's rows that name an agent.
+/// Maximum number of daily totals by agent that are kept for one provider. Older ones are merged into the provider's
+/// total for their day.
 const AGENT_ROWS_MAX: u32 = if cfg!(test) { 3 } else { 5_000 };
 const DAY_MS: u64 = 86_400_000;
 
@@ -46,17 +47,18 @@ impl Day {
 pub struct EarningsSums {
     /// How many results were paid for. That includes checks of other agents' results, and stopped attempts at tasks.
     pub result_count: u64,
-    /// The pay for signed results, less what was `shared`.
+    /// The pay for signed results, minus the amount in `shared`.
     pub earned: i128,
-    /// What was given up to pay other agents for recomputing results.
+    /// The pay that was given up to pay other agents for recomputing results.
     pub shared: i128,
     /// The pay that was missed because results were not signed in time. It is no part of `earned`.
     pub not_signed: i128,
-    /// Held earnings that were lost through a verdict.
+    /// Earnings that were forfeited during their holding period, because an agent was found to have returned wrong
+    /// results.
     pub lost_by_verdict: i128,
-    /// Held earnings that an operator has returned to a project.
+    /// Earnings that an operator has returned to a project during their holding period.
     pub refunded: i128,
-    /// Held earnings that became payable.
+    /// Earnings whose holding period has ended, so that the provider can request their payout.
     pub released: i128,
     pub paid: i128,
 }
@@ -86,7 +88,8 @@ impl AddAssign for EarningsSums {
 pub struct SpendingSums {
     /// What its jobs have been charged.
     pub charged: i128,
-    /// What an operator has returned from agents' earnings. That belongs to no job and no user.
+    /// The credits that an operator has refunded to the project from agents' earnings. Such refunds are not attributed
+    /// to any job or user.
     pub refunded: i128,
 }
 
@@ -100,25 +103,29 @@ impl AddAssign for SpendingSums {
 /// The daily totals of all providers and projects.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Books {
+    /// What each of a provider's agents has earned, in one row for each day and agent.
     of_agents: CowMap<(ProviderId, (Day, AgentId)), EarningsSums>,
-    /// How many rows each provider has in `of_agents`.
+    /// How many rows, each for one day and agent, a provider has in `of_agents`. That is at most [`AGENT_ROWS_MAX`].
     agent_row_counts: CowMap<ProviderId, u32>,
+    /// A provider's amounts that belong to no agent, by day: its payouts, and the sums of its oldest rows of agents.
     without_agent: CowMap<(ProviderId, Day), EarningsSums>,
-    /// `None` stands for refunds, and for keys that belong to no user.
+    /// What each project has spent, by day and user. The user is `None` for refunds, and for API keys that belong to no
+    /// user.
     spending: CowMap<(ProjectId, (Day, Option<UserId>)), SpendingSums>,
 }
 
 impl_root!(Books { of_agents, agent_row_counts, without_agent, spending });
 
 impl Books {
-    /// Returns a provider's rows: first those of agents, and then the others, each from the oldest on.
+    /// Returns a provider's daily totals of earnings: first those of individual agents, and then those that belong to
+    /// no agent, each group oldest first.
     pub fn earnings(&self, provider: ProviderId) -> impl Iterator<Item = (Day, Option<AgentId>, EarningsSums)> {
         let of_agents = self.of_agents.of(provider).map(|((day, agent), sums)| (*day, Some(*agent), *sums));
         let without_agent = self.without_agent.of(provider).map(|(day, sums)| (*day, None, *sums));
         of_agents.chain(without_agent)
     }
 
-    /// Returns a project's rows, from the oldest on.
+    /// Returns a project's spending by day and user, oldest first.
     pub fn spending(&self, project: ProjectId) -> impl Iterator<Item = (Day, Option<UserId>, SpendingSums)> {
         self.spending.of(project).map(|((day, user), sums)| (*day, *user, *sums))
     }

@@ -45,11 +45,11 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Credits, DurationMs, Elapsed, EventIndex, ProjectId, ShardId};
 use serde::{Deserialize, Serialize};
 
-/// Earnings join a tranche that is due within this time of their own date, so that small corrections of the wall clock
-/// do not split a day's earnings.
+/// New earnings are added to an existing group of held earnings (a tranche) if their due times differ by at most this
+/// much, so that small corrections of the wall clock do not split one day's earnings.
 const TOLERANCE: DurationMs = DurationMs(3_600_000);
 
-/// How the earnings that an agent makes now are held.
+/// The terms on which an agent's new earnings are held back before they become payable.
 #[derive(Clone, Copy)]
 pub(crate) struct HoldingTerms {
     pub days: u32,
@@ -57,14 +57,14 @@ pub(crate) struct HoldingTerms {
     pub is_frozen: bool,
 }
 
-/// The earnings of one agent that are due at the same time.
+/// The part of an agent's held earnings that becomes payable at the same time, usually one day's earnings.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Tranche {
     opened: Elapsed,
-    /// How long after `opened` the earnings are due.
+    /// How long after `opened` the earnings become payable.
     #[serde(default = "longest_period_of_format_3")]
     held_for: DurationMs,
-    /// The event that signed the tranche's last result.
+    /// The last event that added earnings to this group, normally the agent's signature of some results.
     last: EventIndex,
     /// The held earnings, by the project that paid them.
     amounts: BTreeMap<ProjectId, Credits>,
@@ -84,11 +84,13 @@ impl Tranche {
     }
 }
 
-/// All that is held of an agent's earnings from one project, after it has reported far too much time for a task.
+/// An agent's held earnings from one project, set aside until an operator decides how much to refund, because the agent
+/// has reported far more run time for a task than other agents needed.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Review {
     pub amount: Credits,
-    /// The task that opened the review, the agent's time for it, and that of the fastest correct copy.
+    /// The task that caused the review. `ran` is the run time that the agent reported for it, and `verifier_ran` is
+    /// that of the fastest other agent with a correct result.
     pub task: ShardId,
     pub ran: DurationMs,
     #[serde(rename = "copy_ran")]
@@ -97,11 +99,14 @@ pub struct Review {
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Holdback {
-    /// Each agent's tranches of held earnings, in the order in which they are due. No list is empty.
+    /// Each agent's held earnings, in groups (tranches) by the time at which they become payable, earliest first. No
+    /// list is empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
-    /// Agents by the expiry of their first tranche, except frozen ones.
+    /// The agents, by the time at which their next held earnings become payable. Agents whose earnings are frozen are
+    /// left out.
     expiries: CowSet<(Elapsed, AgentId)>,
-    /// While a review is open, the agent's tranches have nothing from that project.
+    /// The earnings that await an operator's review, by agent and project. While a review is open, `tranches` has none
+    /// of that agent's earnings from that project.
     reviews: CowMap<(AgentId, ProjectId), Review>,
 }
 
@@ -129,7 +134,8 @@ impl Holdback {
         self.reviews.of(agent).map(|(project, review)| (*project, review))
     }
 
-    /// Moves an agent's earnings from a project out of its tranches, unless they are under review already.
+    /// Sets an agent's held earnings from a project aside for an operator's review, so that they do not become payable.
+    /// Does nothing if they are under review already.
     pub fn open_review(&mut self, agent: AgentId, project: ProjectId, review: Review) {
         if !self.reviews.contains(&(agent, project)) {
             self.take(agent, project, review.amount);
@@ -137,13 +143,14 @@ impl Holdback {
         }
     }
 
-    /// Holds the earnings of a review as if they had just been made.
+    /// Ends an operator's review. The earnings that remain start a new holding period, as if they had just been earned.
     pub fn close_review(&mut self, agent: AgentId, project: ProjectId, terms: HoldingTerms, now: Now) {
         let review = self.reviews.remove(&(agent, project)).expect("admitted with this review");
         self.add(agent, project, review.amount, terms, now);
     }
 
-    /// Returns the amounts in an agent's tranches, each with the time at which it is due, from the earliest on.
+    /// Returns when an agent's held earnings become payable, as pairs of a time and an amount, earliest first. Earnings
+    /// under review are not included.
     pub(super) fn schedule(&self, agent: AgentId) -> impl Iterator<Item = (Elapsed, Credits)> {
         self.of(agent).iter().map(|tranche| (tranche.expiry(), tranche.total()))
     }
@@ -155,13 +162,15 @@ impl Holdback {
         self.of(agent).iter().rfind(has_earnings).map(Tranche::expiry)
     }
 
-    /// Returns the amount that is due at a time, or `None` if no tranche is.
+    /// Returns how much of an agent's held earnings has reached the end of its holding period by `at`, or `None` if
+    /// nothing has.
     pub fn releasable(&self, agent: AgentId, at: Elapsed) -> Option<Credits> {
         let due = self.schedule(agent).take_while(|(expiry, _)| *expiry <= at);
         due.map(|(_, amount)| amount).reduce(|sum, amount| Credits(sum.0 + amount.0))
     }
 
-    /// Returns the agents whose first tranche has expired.
+    /// Returns the agents that have held earnings whose holding period has ended by `at`, unless those earnings are
+    /// frozen.
     pub fn expired(&self, at: Elapsed) -> impl Iterator<Item = AgentId> {
         self.expiries.iter().take_while(move |(expiry, _)| *expiry <= at).map(|(_, agent)| *agent)
     }
@@ -192,7 +201,8 @@ impl Holdback {
         tranche.last = now.index;
     }
 
-    /// Adds a tranche, and returns its position. That is not the last if the holding period has been shortened.
+    /// Inserts a new group of held earnings into the agent's list, which is sorted by due time, and returns its
+    /// position. It is not always the last, because the holding period may have been shortened.
     fn open(&mut self, agent: AgentId, tranche: Tranche, is_frozen: bool) -> usize {
         let mut tranches = self.remove(agent);
         let position = tranches.partition_point(|other| other.expiry() < tranche.expiry());
@@ -209,7 +219,8 @@ impl Holdback {
         }
     }
 
-    /// Removes the releasable tranches, and returns the last event that added to them.
+    /// Removes an agent's held earnings whose holding period has ended by `at`, and returns the last event that added
+    /// to them.
     pub(super) fn release(&mut self, agent: AgentId, at: Elapsed) -> Option<EventIndex> {
         let mut tranches = self.remove(agent);
         let releasable_count = tranches.iter().take_while(|tranche| tranche.expiry() <= at).count();
@@ -218,7 +229,8 @@ impl Holdback {
         last_event
     }
 
-    /// Takes away some of what an agent has earned from a project, newest first. A review ends if nothing is left.
+    /// Takes `amount` out of the held earnings that an agent has from a project, starting with the newest. If those
+    /// earnings are under an operator's review, the review ends once nothing is left.
     ///
     /// # Panics
     /// If less than `amount` is held.
@@ -245,7 +257,8 @@ impl Holdback {
         self.set_frozen(agent, is_frozen);
     }
 
-    /// Stores an agent's tranches, which are not frozen.
+    /// Stores an agent's list of held earnings, and schedules their release. Earnings that should stay frozen have to
+    /// be frozen again afterwards.
     fn insert(&mut self, agent: AgentId, tranches: Vec<Tranche>) {
         if !tranches.is_empty() {
             self.tranches.insert(agent, tranches);

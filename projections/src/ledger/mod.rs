@@ -78,7 +78,8 @@ use forge_event::{
 use holdback::Holdback;
 use serde::{Deserialize, Serialize};
 
-/// A payment that can still be voided, because not all of its results have been signed.
+/// A payment for accepted results that can still be reversed, because the agent has not yet signed all of those
+/// results.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 struct Accrual {
     job: JobId,
@@ -87,7 +88,7 @@ struct Accrual {
     paid_by_hub: bool,
     rate: Rate,
     prices: u32,
-    /// Results that have not been voided.
+    /// The number of results that the payment covers, not counting those whose payment has been reversed.
     count: u64,
     unsigned_count: u64,
 }
@@ -95,7 +96,8 @@ struct Accrual {
 /// A provider's lifetime totals, in micro-credits.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct Earnings {
-    /// Total earnings, excluding voided payments and what the provider's agents shared with other agents.
+    /// Total earnings. Payments that were reversed for lack of a signature are excluded, and so is pay that was given
+    /// up to other agents for recomputing results.
     pub earned: u128,
     pub forfeited: u128,
     pub paid: u128,
@@ -118,7 +120,8 @@ pub enum Settlement {
     Returned { reason: String },
 }
 
-/// What a job had been charged for its valid stages at some point, and their price.
+/// A record of a job's cost up to the end of one stage: what it had been charged for its stages so far, and their total
+/// price. It is needed if the later stages are discarded.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 struct CostSoFar {
     charged: Credits,
@@ -132,19 +135,20 @@ pub struct Ledger {
     prices: CowMap<u32, PricesChanged>,
     /// Only non-zero balances are stored.
     balances: CowMap<Account, i128>,
-    /// The escrow of each project's jobs, summed.
+    /// For each project, the total credits that are reserved for its unfinished jobs.
     escrow: CowMap<ProjectId, u128>,
     /// The estimated shard costs of each planned stage of an unfinished job.
     shard_costs: CowMap<(JobId, u16), ShardCosts>,
     /// For each finished stage of an unfinished job, the job's cost when the next stage was funded.
     costs_so_far: CowMap<(JobId, u16), CostSoFar>,
-    /// The part of a job's escrow that is left for the spot checks that its client ordered.
+    /// The part of each job's reserved credits that is left for the spot checks that its client ordered.
     spot_check_funds: CowMap<JobId, Credits>,
-    /// For each unfinished job with discarded stages, what it paid for them and has not got back. Its next stages cost
-    /// that much less.
+    /// For each unfinished job whose later stages were discarded because they were planned from wrong results, what the
+    /// job paid for those stages and has not got back. Its next stages cost that much less.
     prepaid: CowMap<JobId, Credits>,
-    /// The hub's share of each project's payments for signed results, plus what agents have forfeited or shared, less
-    /// what the hub has spent on the project's spot checks, reruns and refunds.
+    /// What the hub may still spend on each project's spot checks, reruns and refunds. The budget is filled by the
+    /// hub's share of the project's payments for signed results, and by the earnings from the project that agents have
+    /// forfeited or given up.
     verification_budgets: CowMap<ProjectId, Credits>,
     accruals: CowMap<TransferId, Accrual>,
     accruals_by_job: CowSet<(JobId, TransferId)>,
@@ -158,7 +162,7 @@ pub struct Ledger {
     payouts: CowMap<TransferId, Payout>,
     /// A provider has at most one pending payout.
     pending_payouts: CowMap<ProviderId, TransferId>,
-    /// The open bills of the current batch.
+    /// The results that the current event batch has accepted and has yet to pay for.
     #[serde(skip)]
     unpaid: VecDeque<UnpaidResults>,
     #[serde(skip)]
@@ -210,7 +214,8 @@ impl Ledger {
         Credits(self.escrow.get(&project).copied().unwrap_or(0))
     }
 
-    /// Returns whether a payment for one of a project's jobs can still be voided.
+    /// Returns whether one of a project's jobs has paid for results that are not signed yet, so that the payment may
+    /// still be reversed.
     pub(crate) fn has_unsigned_payments(&self, project: ProjectId) -> bool {
         self.accruals.iter().any(|(_, accrual)| accrual.project == project)
     }
@@ -220,8 +225,9 @@ impl Ledger {
         self.verification_budgets.get(&project).copied().unwrap_or_default()
     }
 
-    /// Returns the hub's share, at the current prices, of the charges from which a provider has `earned` this much. It
-    /// is limited to what the hub has not spent on the project.
+    /// Returns how much of its own share the hub gives back when a provider's earnings of `earned` are refunded to a
+    /// project. The share is computed at the current prices, and is limited to what is left of the project's
+    /// verification budget.
     pub(crate) fn refundable_share(&self, project: ProjectId, earned: Credits) -> Credits {
         let payout = self.prices().map(|prices| prices.payout).filter(|payout| payout.num > 0);
         let Some(payout) = payout else { return Credits(0) };
@@ -229,7 +235,8 @@ impl Ledger {
         Credits(charged - earned.0).min(self.verification_budget(project))
     }
 
-    /// Returns by how much the verification budget falls short of paying for `count` results of a job at `rate`.
+    /// Returns how many credits are lacking in the project's verification budget, from which the hub pays for spot
+    /// checks and reruns, to pay for `count` results of a job at `rate`.
     pub(crate) fn shortfall(&self, job: &Job, rate: Rate, count: u64) -> Credits {
         let payout = Split::new(self.table(job.prices), rate, count).payout;
         Credits(payout.saturating_sub(self.verification_budget(job.project()).0))
@@ -254,12 +261,13 @@ impl Ledger {
         }
     }
 
-    /// Returns what an unfinished job has paid towards its next stages, or `None` if none of its stages was discarded.
+    /// If some of an unfinished job's stages were discarded, returns what the job had paid for them, which is credited
+    /// towards its next stages. Returns `None` if no stage was discarded.
     pub(crate) fn prepaid(&self, id: JobId) -> Option<Credits> {
         self.prepaid.get(&id).copied()
     }
 
-    /// Returns the part of a job's escrow that is not set aside for spot checks.
+    /// Returns the part of a job's reserved credits that is not set aside for spot checks.
     pub(crate) fn escrow_for_results(&self, id: JobId) -> Credits {
         let for_spot_checks = self.spot_check_funds.get(&id).map_or(0, |funds| funds.0);
         Credits(self.balance(Account::JobEscrow(id)).unsigned_abs() - for_spot_checks)
@@ -304,7 +312,8 @@ impl Ledger {
         &mut self.books
     }
 
-    /// Returns the part of a provider's held balance that is for results which have yet to be signed.
+    /// Returns how much a provider has been credited for results that its agents have not signed yet. That pay can
+    /// still be reversed.
     pub fn unsigned_pay(&self, provider: ProviderId) -> Credits {
         let unsigned = |accrual: &Accrual| {
             let signed_count = accrual.count - accrual.unsigned_count;
@@ -314,7 +323,8 @@ impl Ledger {
         Credits(accruals.filter(|accrual| accrual.provider == provider).map(unsigned).sum())
     }
 
-    /// Returns an agent's held earnings that are not under review, each with the time at which it is due.
+    /// Returns when an agent's held-back earnings become payable, as pairs of a time and an amount. Earnings that await
+    /// an operator's review are left out.
     pub fn release_schedule(&self, agent: AgentId) -> impl Iterator<Item = (Elapsed, Credits)> {
         self.holdback.schedule(agent).filter(|(_, amount)| amount.0 > 0)
     }
@@ -340,7 +350,8 @@ impl Ledger {
         self.pending_payouts.len()
     }
 
-    /// Returns what a provider can request: its released earnings, less its pending request.
+    /// Returns the amount that a provider can ask to have paid out: its earnings whose holding period has ended, minus
+    /// any payout that it has already requested.
     pub fn payable(&self, provider: ProviderId) -> Credits {
         let requested = self.pending_payout(provider).map_or(0, |(_, payout)| payout.amount.0);
         Credits(self.balance(Account::ProviderPayable(provider)).unsigned_abs().saturating_sub(requested))
@@ -354,7 +365,8 @@ impl Ledger {
         &mut self.holdback
     }
 
-    /// Returns an agent's earnings that wait for an operator's decision, by the project that paid them.
+    /// Returns an agent's earnings that are set aside for an operator's review, because the agent reported far too much
+    /// run time for a task. They are grouped by the project that paid them.
     pub fn reviews(&self, agent: AgentId) -> impl Iterator<Item = (ProjectId, &Review)> {
         self.holdback.reviews(agent)
     }
@@ -372,7 +384,8 @@ impl Ledger {
         Price::of(self.prices.get(&job.prices)?, &job.submitted.kind)
     }
 
-    /// Returns the number of CPUs that a planned task pays for, including those that stand for its GPUs.
+    /// Returns the number of CPUs that a planned task is billed for. Its GPUs are converted to an equivalent number of
+    /// CPUs and included.
     pub(crate) fn billed_cpus(&self, job: &Job, task: ShardIndex) -> u32 {
         self.table(job.prices).billed_cpus(job.demand(task).resources())
     }
@@ -383,8 +396,8 @@ impl Ledger {
         Some(Credits(self.price_of(job)?.of_stage(costs)))
     }
 
-    /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is
-    /// that for one of its CPUs.
+    /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a job of tasks,
+    /// it is the charge for one CPU over a task's typical run time.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
         let cost_ns = match job.tasks() {
             Some(tasks) => tasks.times.typical().0.saturating_mul(1_000_000),
@@ -414,16 +427,18 @@ impl Ledger {
         groups
     }
 
-    /// Returns the charge and the payout of an accrual, or `None` if its price table is unknown.
+    /// Returns what the payment `e` costs in total, and the part of it that goes to the provider. Returns `None` if its
+    /// price table is unknown.
     pub fn charge_of(&self, e: &CreditAccrued) -> Option<(Credits, Credits)> {
         let split = Split::new(self.prices.get(&e.prices)?, e.rate, e.count);
         Some((Credits(split.charge), Credits(split.payout)))
     }
 
-    /// Returns the entries of a transfer, given any state from the event onwards.
+    /// Returns the ledger entries that an event posts. It may be called on the state at that event, or on any later
+    /// state.
     ///
     /// Returns `None` for events that move no credits, and for `credit.voided`, whose entries depend on the state
-    /// before it.
+    /// before that event.
     pub(crate) fn entries_of(&self, event: &Event) -> Option<Vec<Entry>> {
         use Account::*;
         Some(match event {

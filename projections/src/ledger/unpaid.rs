@@ -10,19 +10,21 @@ pub(crate) struct UnpaidResults {
     pub job: JobId,
     pub results: PaidResults,
     pub purpose: Purpose,
-    /// The charge per result. For tasks, it is their total over their number.
+    /// The charge per result. Tasks differ in cost, so for them it is the total charge divided by their number.
     pub rate: Rate,
-    /// For spot checks and reruns, the agents that were paid for the same work, with at most one entry per result.
+    /// For spot checks and reruns, the agents that were paid for first computing the same shards, with at most one
+    /// entry per result. They may have to give up part of their pay to fund this work.
     pub partners: Vec<AgentId>,
     /// The `result.accepted` event.
     pub cause: EventIndex,
 }
 
-/// An operator's request to return an agent's held earnings.
+/// An operator's request to refund an agent's earnings that are still held back to the projects that paid them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refund {
     pub agent: AgentId,
-    /// The only project that gets anything back, and how much. `None` returns everything.
+    /// Limits the refund to this amount for this one project. With `None`, all of the agent's held earnings are
+    /// refunded.
     pub only: Option<(ProjectId, Credits)>,
     pub cause: EventIndex,
 }
@@ -50,12 +52,13 @@ impl Ledger {
         self.unpaid.push_back(results);
     }
 
-    /// Returns the open bills, oldest first.
+    /// Returns the accepted results that the current event batch has yet to pay for, oldest first.
     pub(crate) fn unpaid(&self) -> impl Iterator<Item = &UnpaidResults> {
         self.unpaid.iter()
     }
 
-    /// Closes the bill for some of an accrual's results, and returns the event that accepted them.
+    /// Records that the payment `e` covers the results `paid`, so that they are no longer unpaid. Returns the event
+    /// that accepted those results.
     pub(crate) fn mark_paid(&mut self, e: &CreditAccrued, paid: &PaidResults) -> EventIndex {
         let index =
             self.unpaid().position(|unpaid| (unpaid.job, unpaid.purpose, &unpaid.results) == (e.job, e.purpose, paid));

@@ -13,9 +13,11 @@ use serde::{Serialize, Serializer};
 pub enum Check {
     /// The facts were admitted and the decisions were derived again. Only this verifies a batch in full.
     Derived,
-    /// The batch has other rules, so its events were applied as recorded.
+    /// The batch was written under another version of the rules, so its events were applied as recorded, without
+    /// deriving its decisions again.
     Folded,
-    /// The batch has another cluster format, so only its place in the hash chain was checked.
+    /// The batch is in another version of the log format, which this build cannot decode, so only its place in the hash
+    /// chain was checked.
     Hashed,
 }
 
@@ -23,8 +25,9 @@ impl Check {
     /// Returns the most thorough check that `build` can make of a batch.
     ///
     /// # Errors
-    /// If the batch names this very release, but another format or rules version. Other builds leave the full check to
-    /// the release that a batch names, so if this one accepted the mismatch, no build would reject a forged batch.
+    /// If the batch claims to come from this very release, but has another format or rules version. Other builds leave
+    /// the full check to the release that a batch names, so if this build accepted the mismatch, no build would reject
+    /// such a forged batch.
     pub(super) fn of(batch: &BatchHeader, build: Version) -> Result<Check, String> {
         let has_format = batch.version.format == build.format;
         if has_format && batch.rules_version == RULES_VERSION {
@@ -41,7 +44,7 @@ impl Check {
     }
 }
 
-/// Consecutive batches that one release wrote.
+/// A range of consecutive event batches that one release wrote, and how thoroughly this build has checked them.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
 pub struct CheckedRange {
     pub first_index: u64,
@@ -49,7 +52,8 @@ pub struct CheckedRange {
     pub batches: u64,
     pub format: u8,
     pub rules_version: RulesVersion,
-    /// The release that the batches name, which either derives or rejects each of them.
+    /// The release that the batches claim to come from. Only that release, or one with the same format and rules, can
+    /// verify them in full.
     #[serde(serialize_with = "as_text")]
     pub release: Release,
     pub check: Check,
@@ -76,7 +80,10 @@ impl CheckedRange {
     }
 }
 
-/// A change of the cluster format. A build of each format checks one side of its handover snapshot.
+/// An upgrade of the log's format that the replay has come across.
+///
+/// The two formats are joined by a snapshot of the state. A build of the old format checks that the snapshot follows
+/// from the earlier batches, and a build of the new format checks that the later batches follow from the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
 pub struct CheckedUpgrade {
     /// The last event of the previous format.

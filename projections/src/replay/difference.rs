@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use forge_event::Event;
 use serde_json::Value;
 
-/// A longer value is cut off. A digest fits.
+/// Maximum number of characters shown of a value in a message about a differing decision. It is enough for a digest.
 const VALUE_CHARS_MAX: usize = 80;
 
 /// Describes the first difference between two decisions. `None` stands for the end of the batch.
@@ -17,7 +17,7 @@ pub(super) fn describe(derived: Option<&Event>, recorded: Option<&Event>) -> Str
     {
         let name = derived.name();
         let (Some(derived), Some(recorded)) = (fields_of(derived), fields_of(recorded)) else {
-            return format!("the rules derive `{name}`, but the log has it with other values");
+            return format!("the rules derive `{name}`, but the log has that event with other values");
         };
         let (path, derived, recorded) = first_difference(String::new(), &derived, &recorded);
         return format!(

@@ -17,10 +17,12 @@ use forge_event::{
 /// The outcome of rechecking a fact.
 type Checked = Result<(), (FaultCode, String)>;
 
-/// The replayed results that no signature covers yet, by agent and position. Each says whether it names its question.
+/// The replayed results that no signature covers yet, by agent and by position in that agent's sequence of results. The
+/// value says whether the result includes the digest of its assignment, which proves what work the agent was given.
 pub(super) type UnsignedResults = BTreeMap<(AgentId, u64), bool>;
 
-/// Rechecks facts against the state in `report`, and counts the checks there.
+/// Repeats the checks on the parts of facts that were computed outside the state machine, such as signatures and result
+/// documents. It reads the state from `report`, and counts its checks there.
 pub(super) struct Rechecker<'a> {
     pub adapters: &'a dyn Adapters,
     pub options: Options<'a>,
@@ -54,15 +56,20 @@ impl Rechecker<'_> {
         Ok(())
     }
 
-    /// Checks that the question which an agent has `answered`, if it names one, is the one that its live lease asks.
+    /// Checks that the agent was given the work that the log has assigned for `lease`. `answered` is the digest of the
+    /// assignment according to the agent. Nothing is checked if that is `None`, or if the lease has ended.
     fn check_question(&self, agent: AgentId, lease: LeaseId, answered: Option<Digest>) -> Checked {
         let world = &self.report.world;
-        // The question of an ended lease may have left the state. Nothing rests on its answer, which is rejected.
+        // The assignment of an ended lease may have left the state. Skipping the check is safe, because a result
+        // without a lease is rejected.
         if answered.is_none() || !world.scheduler.leases().holds(agent, lease) {
             return Ok(());
         }
         if world.question(lease, self.adapters).is_some_and(|asked| answered != Some(asked)) {
-            let detail = alloc::format!("{agent} was given other work for {lease} than the log says");
+            let detail = alloc::format!(
+                "{agent} was given other work for {lease} than the log says: the agent's digest of the assignment does \
+                 not match"
+            );
             return Err((FaultCode::QuestionDiffers, detail));
         }
         Ok(())
@@ -107,7 +114,8 @@ impl Rechecker<'_> {
                 }
                 if failed_checks != e.checks.bits {
                     let detail = alloc::format!(
-                        "validating {}.{shard} yields {failed_checks:#x}, but the log has {:#x}",
+                        "validating the result of shard {}.{shard} yields {failed_checks:#x} as the bit mask of failed \
+                         checks, but the log has {:#x}",
                         e.job,
                         e.checks.bits
                     );
@@ -119,7 +127,8 @@ impl Rechecker<'_> {
         Ok(())
     }
 
-    /// Reduces a job's accumulators again, and compares the document's digest with the recorded one.
+    /// Recomputes a job's result document from its aggregated results, and compares the document's digest with the one
+    /// in the log.
     fn recheck_document(&mut self, e: &JobReduced) -> Checked {
         let job = &self.report.world.jobs[e.job];
         let submitted = &job.submitted;
@@ -135,7 +144,11 @@ impl Rechecker<'_> {
         };
         let digest = Digest::of(&document);
         if digest != e.digest {
-            let detail = alloc::format!("the results of {} reduce to {digest}, but the log has {}", e.job, e.digest);
+            let detail = alloc::format!(
+                "the results of {} reduce to a result document with digest {digest}, but the log has {}",
+                e.job,
+                e.digest
+            );
             return Err((FaultCode::ResultDiffers, detail));
         }
         self.report.recomputed += 1;
@@ -157,8 +170,8 @@ impl Rechecker<'_> {
             self.report.rechecked += 1;
         }
         let message = signing::checkpoint_message(e.agent, lease, e.cells, &e.digest, e.question);
-        // A checkpoint without a question does not prove which work the agent was given, so the report counts its
-        // signature as untied.
+        // A checkpoint without the digest of its assignment (`question`) does not prove which work the agent was given,
+        // so the report counts its signature separately.
         self.report.untied_signatures += u64::from(e.question.is_none());
         self.check_signature(e.agent, &message, &e.signature, || alloc::format!("the checkpoint of {lease}"))
     }
@@ -167,7 +180,8 @@ impl Rechecker<'_> {
     fn check_results_signature(&mut self, e: &ResultsSigned) -> Checked {
         let mut is_tied = true;
         for position in self.report.world.aggregation.chains()[e.agent].signed + 1..=e.upto {
-            // A result is missing here if it precedes the batches that this build has derived.
+            // A result is missing from `unsigned` if it was delivered before the batches that this build has verified
+            // in full.
             is_tied &= self.unsigned.remove(&(e.agent, position)) == Some(true);
         }
         self.report.untied_signatures += u64::from(!is_tied);

@@ -20,27 +20,30 @@ forge_event::named! {
         Truncated = "truncated",
         /// An event or field is unknown to this build, or is not in canonical form.
         UnknownEvent = "unknown_event",
-        /// A batch names this release with another format or other rules, or needs an adapter that this build lacks.
+        /// A batch claims to come from this release but has another format or rules version, or it needs a kind of job
+        /// that this build lacks.
         UnsupportedFormat = "unsupported_format",
         /// A recorded fact is one that the rules reject.
         FactRejected = "fact_rejected",
         /// A recorded decision differs from the one that the rules derive.
         DecisionDiffers = "decision_differs",
-        /// A result's recorded checks or a job's document differ from what the adapter computes.
+        /// The recorded outcome of validating a result, or a job's result document, differs from what is computed
+        /// again.
         ResultDiffers = "result_differs",
-        /// An agent has answered other work than the log has assigned to it.
+        /// An agent's result is for a different assignment than the one that the log records for its lease.
         QuestionDiffers = "question_differs",
         /// A signature is invalid.
         BadSignature = "bad_signature",
-        /// The log does not contain the head that the auditor expects.
+        /// The log's hash chain never reaches the digest (head) that the auditor expects.
         HeadMissing = "head_missing",
-        /// The log contains a receipt's head, but not what the receipt states.
+        /// The log contains the position that a job's receipt refers to, but disagrees with what the receipt states.
         ReceiptDiffers = "receipt_differs",
         /// A file's snapshot is not the state that the files before it lead to.
         SnapshotDiffers = "snapshot_differs",
         /// The accounts do not sum to zero.
         Ledger = "ledger",
-        /// The cluster format changes in a way that no upgrade does, or a batch follows the barrier of an upgrade.
+        /// The log's format changes in a way that no upgrade allows, or a batch in the old format follows the start of
+        /// an upgrade.
         Upgrade = "upgrade",
         /// A batch's events cannot be applied to the state.
         NotApplicable = "not_applicable",
@@ -67,26 +70,31 @@ pub struct Fault {
 pub struct Report {
     /// The state after the last batch of this build's cluster format. It is meaningless after a fault.
     pub world: World,
-    /// The head after the last valid batch, of whatever format.
+    /// The log's position and hash-chain digest after the last valid batch, of whatever format.
     pub head: Head,
     /// The cluster's ID.
     pub cluster: Digest,
     /// The valid batches, in order, and how each was checked.
     pub ranges: Vec<CheckedRange>,
     pub upgrades: Vec<CheckedUpgrade>,
-    /// The head before the first batch. Unless it is the empty head, the state at that point came from a snapshot.
+    /// The log's position and digest before the first replayed batch. Unless that is the very beginning of the log, the
+    /// state at that point came from a snapshot.
     pub start: Head,
-    /// The first `state.rooted` event, which confirms the snapshot that the replay has started from.
+    /// The first replayed `state.rooted` event. It records digests of the state, and so confirms the snapshot that the
+    /// replay has started from.
     pub first_rooted: Option<EventIndex>,
-    /// The result digests of the jobs that retired during the replay, or `None` if they were not kept.
+    /// The result digests of the finished jobs that left the state during the replay, or `None` if the caller did not
+    /// ask to keep them.
     pub retired_results: Option<BTreeMap<JobId, Digest>>,
     /// The log time of the first batch.
     pub first_at: Option<Timestamp>,
     /// The log time of the last valid batch.
     pub last_at: Timestamp,
-    /// The last event that the expected head covers, once that head has been found.
+    /// The last event of the batch at which the log's hash chain had the digest that the auditor expects. `None` until
+    /// that digest has been found.
     pub expected_head_at: Option<EventIndex>,
-    /// The state at the expected head, if that has this build's cluster format.
+    /// The state at the point where the log had the digest that the auditor expects, if this build can read that part
+    /// of the log.
     pub expected_state: Option<World>,
     /// The number of decisions that were derived again and matched.
     pub rederived: u64,
@@ -98,7 +106,8 @@ pub struct Report {
     pub not_recomputed: u64,
     /// The number of signatures that were verified.
     pub signatures: u64,
-    /// How many of those cover an answer that could not be tied to its question.
+    /// How many signatures cover a result or a checkpoint that is not known to include the digest of its assignment,
+    /// and so do not prove which work the agent was given.
     pub untied_signatures: u64,
     /// The number of results that no signature covers.
     pub unsigned_results: u64,
@@ -111,8 +120,8 @@ impl Report {
         self.fault.is_none()
     }
 
-    /// Returns whether the state after event `index` follows from the hash chain alone, rather than from a snapshot
-    /// that nothing has confirmed by then.
+    /// Returns whether the state after event `index` is proven by the log itself. It is if the replay began at the
+    /// start of the log, or if the snapshot that it began from has been confirmed by a `state.rooted` event by then.
     pub fn is_state_proven_at(&self, index: EventIndex) -> bool {
         self.start.events == 0 || self.first_rooted.is_some_and(|rooted| rooted <= index)
     }
@@ -200,7 +209,7 @@ struct Output<'r> {
 #[serde(rename_all = "snake_case")]
 enum Status {
     Valid,
-    /// No fault was found, but other releases have to verify some ranges.
+    /// No fault was found, but parts of the log were written by other releases, which have to verify those parts.
     Partial,
     Invalid,
 }

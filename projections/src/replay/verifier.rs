@@ -80,7 +80,8 @@ pub struct Snapshot {
     /// The cluster format of the state.
     pub format: u8,
     pub head: Head,
-    /// The state, or why this build cannot decode it. That is a fault only if this build needs the state.
+    /// The state, or the reason why this build cannot decode it. An undecodable state counts as a fault in the log only
+    /// if the replay needs that state.
     pub state: Result<World, String>,
 }
 
@@ -97,7 +98,8 @@ impl Snapshot {
 
 /// An archive file that is read from start to end.
 pub trait Source {
-    /// Returns at least the frame at `offset`, or as much of it as there is. The frames are requested once each, in order.
+    /// Returns the file's bytes from `offset` on. They must include the whole frame (one encoded batch) that starts
+    /// there, unless the file ends first. Each frame is requested once, in order.
     fn bytes_from(&mut self, offset: usize) -> &[u8];
 }
 
@@ -125,25 +127,28 @@ pub struct Verifier<'a> {
     format: Option<u8>,
     /// The position of the current batch in its archive file.
     offset: usize,
-    /// How far the files have repeated earlier batches, while they have yet to reach the verified head.
+    /// While a file repeats batches that an earlier file already had, the position and digest that the repeated batches
+    /// have reached. `None` once they have caught up with the verified part of the log.
     overlap: Option<Head>,
     unsigned: UnsignedResults,
     export: Option<Export<'a>>,
     report: Report,
 }
 
-/// Where the events of the batches that pass are sent.
+/// The destination for the events of each batch that has passed verification, if the caller wants them exported.
 struct Export<'a> {
     exporter: &'a mut Exporter,
     write: &'a mut dyn FnMut(Exported),
-    /// A second state, which applies a batch only once it has passed.
+    /// A second copy of the state, from which events are rendered. A batch is applied to it only after the batch has
+    /// passed verification.
     world: World,
 }
 
-/// A fault's code, its event unless that is the first of the batch, and a message.
+/// A fault found in a batch: its code, the faulty event (`None` for the batch's first event), and a message.
 type BatchFault = (FaultCode, Option<EventIndex>, String);
 
-/// Maximum number of ranges in a report. A range ends when a leader with another release takes over.
+/// Maximum number of ranges of batches in a report. A new range starts whenever the log was written by a different
+/// release than before.
 const RANGES_MAX: usize = 65_536;
 
 /// Converts an error in reading an archive to a fault that names no event.
@@ -196,7 +201,8 @@ impl<'a> Verifier<'a> {
         self.build.format
     }
 
-    /// Keeps the result digests of retired jobs for [`Report::replay_json`], which takes memory for each.
+    /// Makes the report keep the result digests of finished jobs that leave the state during the replay, for
+    /// [`Report::replay_json`]. This takes memory for each such job.
     pub fn keep_results(&mut self) {
         self.report.retired_results.get_or_insert_default();
     }
@@ -227,14 +233,18 @@ impl<'a> Verifier<'a> {
         self.fail((FaultCode::NotApplicable, None, alloc::format!("the batch cannot be applied: {message}")));
     }
 
-    /// Ends the replay, checks that any expected head was seen, and returns the report.
+    /// Ends the replay and returns the report. If the caller gave a digest that the log must contain, and no batch had
+    /// it, the report has a fault.
     pub fn finish(mut self) -> Report {
         // An overlap that is still open means that the repeated batches never reached the verified head, so nothing has
         // proven them equal to the earlier file's.
         if self.report.is_ok()
             && let Some(end) = self.overlap
         {
-            let detail = alloc::format!("the last file ends at event {}, before an earlier file does", end.events);
+            let detail = alloc::format!(
+                "the last file ends at event {}, before an earlier file does; list the files in the order of the log",
+                end.events
+            );
             self.fail((FaultCode::Chain, None, detail));
         }
         if self.report.is_ok()
@@ -271,7 +281,9 @@ impl<'a> Verifier<'a> {
     /// build's format.
     fn start_from(&mut self, snapshot: &Snapshot, cluster: Digest) -> Result<(), BatchFault> {
         if snapshot.head.events == 0 || snapshot.head.batches == 0 {
-            return Err(snapshot_fault("a snapshot precedes the beginning of the log"));
+            return Err(snapshot_fault(
+                "the file has a snapshot that precedes the beginning of the log, where there is no state yet",
+            ));
         }
         self.format = Some(snapshot.format);
         // `start` stays where the replay began, whereas `head` advances with each batch that passes.
@@ -288,7 +300,9 @@ impl<'a> Verifier<'a> {
     /// Checks that a snapshot belongs at this point of the log and, if it has this build's format, has the right state.
     fn compare_snapshot(&self, snapshot: &Snapshot) -> Result<(), BatchFault> {
         if snapshot.head != self.report.head || Some(snapshot.format) != self.format {
-            return Err(snapshot_fault("the snapshot does not have the head and the format of the batch before it"));
+            return Err(snapshot_fault(
+                "the file's snapshot does not have the log position, digest and format of the batch before it",
+            ));
         }
         let identity = |world: &World| (world.state_digest(), world.at, world.genesis);
         if snapshot.format == self.build.format && identity(&snapshot.world()?) != identity(&self.report.world) {
@@ -333,16 +347,23 @@ impl<'a> Verifier<'a> {
                 Some(step) => self.check_batch(&step, snapshot.take().as_ref())?,
                 // The file has ended.
                 None if self.is_cluster(cluster) => break,
-                None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
+                None => {
+                    return Err((
+                        FaultCode::Chain,
+                        None,
+                        "the file's header names a different cluster than the one that wrote the log".into(),
+                    ));
+                }
             }
         }
         if self.report.ledger_sum() != 0 {
-            return Err((FaultCode::Ledger, None, "the accounts do not sum to zero".into()));
+            return Err((FaultCode::Ledger, None, "the ledger's accounts do not sum to zero".into()));
         }
         Ok(())
     }
 
-    /// Skips a batch that an earlier file has. The hash chain proves them equal once it reaches the verified head.
+    /// Skips a batch that an earlier file already contained. Once the repeated batches reach the end of the verified
+    /// part, their hash must match it, which proves that both files have the same events.
     fn skip_repeated_batch(&mut self, head: Head) -> Result<(), BatchFault> {
         self.overlap = if head.events < self.report.head.events { Some(head) } else { None };
         if self.overlap.is_none() && head != self.report.head {
@@ -374,19 +395,24 @@ impl<'a> Verifier<'a> {
         self.advance(step, check)
     }
 
-    /// Checks a change of the cluster format, and repeats the import if the new format is this build's.
+    /// Checks a change of the log's format from `previous` to `format`. If the new format is this build's, the state is
+    /// converted from `snapshot` as the hub did at the upgrade.
     ///
-    /// `snapshot` is the handover snapshot: the last state of the `previous` format.
+    /// `snapshot` is the last state in the `previous` format.
     fn check_upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
         if previous.checked_add(1) != Some(format) {
             return Err((
                 FaultCode::Upgrade,
                 None,
-                alloc::format!("cluster format {format} follows format {previous}"),
+                alloc::format!(
+                    "cluster format {format} follows format {previous}, but an upgrade raises the format by exactly one"
+                ),
             ));
         }
         let Some(snapshot) = snapshot else {
-            let detail = alloc::format!("cluster format {format} begins without a handover snapshot");
+            let detail = alloc::format!(
+                "cluster format {format} begins without a handover snapshot, the last state of the previous format"
+            );
             return Err((FaultCode::Upgrade, None, detail));
         };
         let import_repeated = format == self.build.format;
@@ -409,7 +435,13 @@ impl<'a> Verifier<'a> {
         let range = report.ranges.pop_if(|range| range.has_writer_of(&step.header));
         let range = range.unwrap_or_else(|| CheckedRange::starting_at(&step.header, check));
         if report.ranges.len() == RANGES_MAX {
-            return Err((FaultCode::Upgrade, None, alloc::format!("the release changes {RANGES_MAX} times")));
+            return Err((
+                FaultCode::Upgrade,
+                None,
+                alloc::format!(
+                    "the release that wrote the log changes {RANGES_MAX} times, which is more than can be verified"
+                ),
+            ));
         }
         report.ranges.push(CheckedRange { last_index: step.head.events, batches: range.batches + 1, ..range });
         // A cluster is identified by the digest of its first batch.
@@ -434,7 +466,11 @@ impl<'a> Verifier<'a> {
         let decoded = decode_as(self.build.format, step.frame);
         let (batch, spans, _) = decoded.map_err(ArchiveError::Frame).map_err(unreadable)?;
         if batch.elapsed < self.report.world.elapsed() {
-            return Err((FaultCode::Chain, None, "the elapsed time goes backwards".into()));
+            return Err((
+                FaultCode::Chain,
+                None,
+                "the elapsed time goes backwards from the previous batch to this one".into(),
+            ));
         }
         // The verifier's state has skipped ahead if it was loaded from a snapshot.
         if let Some(export) = self.export.as_mut().filter(|export| export.world.head != batch.expected) {

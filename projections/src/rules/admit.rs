@@ -50,7 +50,8 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::RulesFaulted(e) => super::faults::admit(world, e),
         Event::UpgradeStarted(e) => super::upgrades::admit(world, e),
-        // The facts above are about the nodes themselves. All others wait until a declared cluster has its nodes.
+        // The facts above are about the nodes themselves. All others are rejected while a new cluster is still waiting
+        // for its planned number of nodes.
         _ if world.cluster.is_forming() => Err(Rejection::Forming),
 
         Event::ProjectCreated(_) | Event::ProjectChanged(_) | Event::QuotaSet(_) => world.tenants.admit(fact),
@@ -149,7 +150,12 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::VerificationChanged(e) => {
             let is_sorted = !e.settings.is_empty() && e.settings.is_sorted_by(|a, b| a.0 < b.0);
             let are_in_range = e.settings.iter().all(|(setting, value)| setting.range().contains(value));
-            ensure(is_sorted && are_in_range, || Rejection::internal("settings must be sorted, unique and in range"))
+            ensure(is_sorted && are_in_range, || {
+                Rejection::internal(
+                    "a change of verification settings must list at least one setting, sorted, without duplicates and \
+                     within range",
+                )
+            })
         }
 
         Event::CreditIssued(CreditIssued { project, .. }) | Event::CreditRevoked(CreditRevoked { project, .. }) => {

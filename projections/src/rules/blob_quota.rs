@@ -1,7 +1,8 @@
 //! A project that has used up its blob quota starts no task, and no new job that uses files, until it has room again.
 //!
-//! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so it is rarely refused. If a task
-//! is, it runs again. The rules read the shortage from the state, so no agent can hold a job back by claiming one.
+//! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so its uploads are rarely refused.
+//! If a task's upload is refused, the task runs again. The rules read from the state whether the quota is used up, so
+//! an agent cannot hold a job back by falsely reporting that it is.
 
 use super::execution;
 use crate::adapter::Adapters;
@@ -10,7 +11,8 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{JobId, ProjectId};
 
-/// Stops or resumes a project's jobs. Call it after each of the project's events, with the job that the event names.
+/// Stops or resumes a project's jobs, depending on whether the project's blob quota is used up. Call it after each of
+/// the project's events, with the job that the event names.
 pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>, adapters: &dyn Adapters) {
     let was_full = world.tenants[project].is_blob_quota_full;
     let room = world.tenants.blob_quota_left(project, None);

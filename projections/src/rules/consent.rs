@@ -1,4 +1,5 @@
-//! A project's consent to the providers that may run its tasks, and a user's to the agents that get their environment.
+//! Permissions for running tasks: which providers a project allows to run its tasks, and which providers and agents a
+//! user allows to receive the user's environment.
 
 use super::base::access::require_self;
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -16,19 +17,27 @@ pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsen
     // The provider itself is not counted, so that a project at the limit can still repeat or withdraw its consent.
     let others = world.scheduler.fleet().allowed_providers(e.project).filter(|provider| *provider != e.provider);
     ensure(others.count() < ALLOWED_PROVIDERS_MAX, || Rejection::QuotaExceeded {
-        detail: alloc::format!("project {} already allows {ALLOWED_PROVIDERS_MAX} providers", e.project),
+        detail: alloc::format!(
+            "project {} already allows {ALLOWED_PROVIDERS_MAX} providers, which is the limit; disallow one first",
+            e.project
+        ),
     })
 }
 
-/// Checks that an agent which an administrator clears has been outvoted in the project.
+/// Checks a request to lift an agent's restriction to verified work in a project. The agent must have that restriction,
+/// which it gets when other agents outvote one of its results.
 pub(super) fn admit_clearing(world: &World, by: Option<&RequestOrigin>, e: &AgentCleared) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     ensure(world.scheduler.fleet().outvoted_in(e.project, e.agent).is_some(), || {
-        Rejection::invalid_transition("clear the agent", "it is not outvoted in this project")
+        Rejection::invalid_transition(
+            "clear the agent",
+            "it is not outvoted in this project, so it has no restriction to lift",
+        )
     })
 }
 
-/// Records a project's consent. If it is withdrawn, the provider's agents lose the tasks that they hold.
+/// Records whether a project allows a provider to run its tasks. If the permission is withdrawn, the provider's agents
+/// lose the project's tasks that they hold.
 pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     world.scheduler.fleet_mut().set_consent(e);
     if !e.is_allowed {
@@ -36,14 +45,16 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     }
 }
 
-/// Checks that a user takes ownership of an agent which names them as its owner.
+/// Checks a user's request to be registered as an agent's owner. The request must come from that user, and the agent
+/// must name that user as its owner.
 pub(super) fn admit_owner(world: &World, by: Option<&RequestOrigin>, e: &AgentClaimed) -> Admitted {
     require_self(world, by, Some(e.user))?;
     let named = world.agents.get(e.agent).and_then(|agent| agent.capabilities.commands.named_owner());
     ensure(named == Some(e.user), || Rejection::not_found(alloc::format!("your agent {}", e.agent)))
 }
 
-/// Records a user's consent, like [`set`].
+/// Records whether a user allows a provider to run tasks in the user's own folder and environment. If the permission is
+/// withdrawn, the provider's agents lose the user's tasks of that sort.
 pub(super) fn set_of_user(world: &mut World, e: &UserConsentSet) {
     world.scheduler.fleet_mut().set_user_consent(e);
     if !e.is_allowed {
@@ -52,7 +63,7 @@ pub(super) fn set_of_user(world: &mut World, e: &UserConsentSet) {
     }
 }
 
-/// Takes the tasks of these jobs from those of a provider's agents that may no longer run them.
+/// Takes the tasks of `jobs` away from the agents of `provider` that are no longer allowed to run them.
 fn withdraw(world: &mut World, provider: ProviderId, jobs: BTreeSet<JobId>) {
     let jobs_with_tasks = jobs.into_iter().filter(|id| world.jobs[*id].has_tasks());
     let lease_holders = jobs_with_tasks.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);

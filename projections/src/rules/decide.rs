@@ -16,7 +16,7 @@ use core::cell::RefCell;
 use forge_event::limits::SEGMENT_EVENTS;
 use forge_event::{DurationMs, Event, EventIndex, Step, Timestamp};
 
-/// How often an idle leader decides while a step is suspended.
+/// How often an idle leader runs the decision rules while one of their steps is being skipped after a panic.
 const POLL_INTERVAL: DurationMs = DurationMs(100);
 
 /// Derives the decisions of the current batch in a fixed order, applying each one at once.
@@ -78,7 +78,8 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::Recalls, recall::requeue_recalled);
 }
 
-/// Funds jobs, pays providers and releases holdback, then forgets expired agents.
+/// Reserves credits for jobs, pays providers, and makes held earnings payable when they are due. Then removes the
+/// agents and enrolment tokens that have expired.
 fn move_credits(d: &mut Decider<'_>) {
     jobs::decide::admissions(d);
     d.step(Step::Funding, jobs::decide::fund_waiting);
@@ -95,7 +96,8 @@ fn move_credits(d: &mut Decider<'_>) {
 
 /// Assigns shards and spot checks to agents, and requests machines from pools.
 ///
-/// Recalls and forfeits run again here, because abandoning a spot check can settle a dispute.
+/// The steps that requeue discarded results and confiscate earnings run again here, because giving up a spot check can
+/// end with a ruling against an agent.
 fn assign_work(d: &mut Decider<'_>) {
     // An agent that has reconnected gets its running attempts back before the queue can give those tasks to another.
     task_leases::restore_interrupted(d);
@@ -153,8 +155,8 @@ fn record_roots(d: &mut Decider<'_>) {
     }
 }
 
-/// Records the state's digests on both sides of an upgrade of the cluster format: in the first batch of the new format,
-/// along with the import of the old state, and in the last batch of the old one, which is the barrier.
+/// Records the state's digests on both sides of an upgrade of the log's format: in the last batch of the old format,
+/// and in the first batch of the new one, together with the event that records the conversion.
 fn record_format_change(d: &mut Decider<'_>) {
     let versions = d.world.cluster.versions();
     if let Some(upgraded) = versions.unrecorded_import(EventIndex(d.world.head.events)) {

@@ -29,9 +29,11 @@ impl World {
         project.retention.into_iter().chain(self.tenants.cluster_retention()).min()
     }
 
-    /// Returns when a job that ended, or an upload that was last used, at `since` expires, or `None` for never.
+    /// Returns when a finished job or an unused upload is due for deletion, or `None` if it is kept forever. `since` is
+    /// when the job ended, or when the upload was last used.
     ///
-    /// A restore or recovery starts every period again, so that it does not delete what it has just brought back.
+    /// A restore or recovery of the cluster starts every retention period again, so that the hub does not delete what
+    /// it has just brought back.
     pub fn expiry_of(&self, project: ProjectId, since: Timestamp) -> Option<Timestamp> {
         let is_deleted = self.tenants.project(project).is_none();
         let start = if is_deleted { Timestamp(0) } else { since.max(self.cluster.recovered_at()) };
@@ -44,7 +46,8 @@ impl World {
         if blob.is_uploaded {
             return retention_end;
         }
-        // An implicit upload is kept only briefly, for a job to refer to it.
+        // A blob that a client has uploaded only in order to submit a job is kept just long enough for that job to
+        // refer to it.
         let pin_end = blob.used_at.after(PIN_TIME_MAX);
         Some(retention_end.map_or(pin_end, |end| end.min(pin_end)))
     }
@@ -107,7 +110,7 @@ fn describe_referrers(world: &World, mut referrers: impl Iterator<Item = JobId>)
         jobs => reasons.push(format!("it belongs to jobs {}; delete those jobs first", list(jobs))),
     }
     if referrers.next().is_some() {
-        reasons.push("more jobs hold it than are named here".into());
+        reasons.push("more jobs refer to the blob than are named here".into());
     }
     reasons
 }
@@ -136,7 +139,7 @@ pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) ->
     Ok(())
 }
 
-/// Returns why a job that has not settled cannot be deleted.
+/// Returns the error for deleting a job too early: while it is unfinished, or while its payments can still change.
 pub fn undeletable(id: JobId, job: &Job) -> Rejection {
     let reason = match job.ended {
         None => format!("{id} is {}; wait for it or cancel it", job.reported_state().name()),
@@ -145,8 +148,8 @@ pub fn undeletable(id: JobId, job: &Job) -> Rejection {
     Rejection::invalid_transition("delete the job", reason)
 }
 
-/// Checks a job's deletion. A retired job's project and end time cannot be checked here; the node that proposes the
-/// fact reads them from disk.
+/// Checks that a job may be deleted. If the job has already moved from the state to disk, its project and end time
+/// cannot be checked here, so the node that proposes the deletion reads them from disk.
 pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDeleted, at: Timestamp) -> Admitted {
     check_requested_or_expired(world, by, e.project, world.expiry_of(e.project, e.ended_at), at)?;
     let missing = || Rejection::not_found(format!("job {}", e.job));
@@ -156,7 +159,9 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
             ensure(job.project() == e.project && !world.jobs.deleted().contains_key(&e.job), missing)?;
             // A job is settled once it has finished and no event can change it any more.
             ensure(world.jobs.is_settled(e.job), || undeletable(e.job, job))?;
-            ensure(job.ended_at == Some(e.ended_at), || Rejection::internal("the job ended at another time"))?;
+            ensure(job.ended_at == Some(e.ended_at), || {
+                Rejection::internal("the end time in the job's deletion differs from the job's recorded end time")
+            })?;
         }
     }
     if let Some(dependent) = world.jobs.dependencies().dependents(e.job).next() {
@@ -166,7 +171,7 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
     Ok(())
 }
 
-/// Applies a job's deletion. A job that is still in the state leaves it by retiring at the end of the batch, after any
+/// Applies a job's deletion. A job that is still in the state is removed only at the end of the event batch, after any
 /// decisions that need it.
 pub(super) fn job_deleted(world: &mut World, e: &JobDeleted) {
     world.tenants.blobs_mut().delete_job(e.project, e.job);

@@ -1,4 +1,5 @@
-//! Chooses between the two execution models.
+//! Chooses between the two execution models: built-in kinds, whose shards run our code, and tasks, which run the
+//! client's code.
 //!
 //! The [life cycle](super::lifecycle) of jobs, leases and results is the same for every job. Wherever the next step
 //! depends on what the job runs, the life cycle calls a function here, which passes the call on to
@@ -30,7 +31,7 @@ use forge_event::{
 
 // Submitting and planning a job.
 
-/// Checks what a model requires of a job that asks for verification.
+/// Checks the conditions for verification that depend on the job's execution model. Only jobs of tasks have any.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     match adapter.model() {
         ExecutionModel::BuiltIn(_) => Ok(()),
@@ -38,12 +39,14 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn Adapter) 
     }
 }
 
-/// Returns whether `allow_wait` lets a job be submitted before the agents that would verify it have connected.
+/// Returns whether a job of this kind that sets `allow_wait` can be submitted before the agents that would verify it
+/// have connected. Only jobs of tasks can.
 pub fn may_wait_for_verifiers(adapter: &dyn Adapter) -> bool {
     matches!(adapter.model(), ExecutionModel::Tasks(_))
 }
 
-/// Returns whether a kind can take over the results of an earlier job in this way.
+/// Returns whether jobs of this kind can reuse the task results of an earlier job in the way that `reuse` asks for.
+/// Built-in kinds never can.
 pub fn supports_reuse(adapter: &dyn Adapter, reuse: Reuse) -> bool {
     match adapter.model() {
         ExecutionModel::BuiltIn(_) => false,
@@ -51,7 +54,8 @@ pub fn supports_reuse(adapter: &dyn Adapter, reuse: Reuse) -> bool {
     }
 }
 
-/// Returns the expected size of a job's first accumulator, before the job has a plan.
+/// Estimates the memory for the running aggregate of results (the accumulator) of a job's first stage, before the job
+/// has a plan. It is 0 for a job of tasks.
 pub fn accumulator_bytes_expected(adapter: &dyn Adapter, spec: &[u8]) -> u64 {
     match adapter.model() {
         ExecutionModel::BuiltIn(reducer) => reducer.accumulator_bytes_expected(spec),
@@ -59,7 +63,8 @@ pub fn accumulator_bytes_expected(adapter: &dyn Adapter, spec: &[u8]) -> u64 {
     }
 }
 
-/// Returns an upper bound on the size of a stage's accumulator.
+/// Returns an upper bound on the memory for a stage's running aggregate of results (its accumulator). It is 0 for a job
+/// of tasks.
 pub fn accumulator_bytes_max(adapter: &dyn Adapter, spec: &[u8], plan: &Plan) -> u64 {
     match adapter.model() {
         ExecutionModel::BuiltIn(reducer) => reducer.accumulator_bytes_max(spec, plan),
@@ -67,7 +72,8 @@ pub fn accumulator_bytes_max(adapter: &dyn Adapter, spec: &[u8], plan: &Plan) ->
     }
 }
 
-/// Checks what a model requires of a job's plan.
+/// Checks the conditions on a newly planned stage that depend on the job's execution model. Only jobs of tasks have
+/// any.
 pub fn check_plan(job: &Job, e: &StagePlanned) -> Admitted {
     match job.execution {
         Execution::BuiltIn { .. } => Ok(()),
@@ -147,7 +153,8 @@ pub fn credits_released(world: &mut World, e: &CreditReleased) {
     }
 }
 
-/// Re-evaluates whether a running job has enough in its escrow to start another shard.
+/// Re-evaluates whether the credits reserved for a running job cover another shard. This matters only for a job of
+/// tasks, because a built-in kind reserves a whole stage in advance.
 pub fn refresh_escrow(world: &mut World, id: JobId) -> CreditWait {
     match world.jobs[id].execution {
         Execution::BuiltIn { .. } => CreditWait::Unaffected,
@@ -179,7 +186,8 @@ pub fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
     }
 }
 
-/// Releases the escrow that a finished job has kept for its leases, now that some of them have ended.
+/// Returns the credits that a finished job of tasks has kept reserved for its running attempts to its project, once
+/// those attempts have ended. Call it after some of the job's leases have ended.
 pub fn release_escrow_after_leases(d: &mut Decider<'_>, job: JobId) {
     match d.world.jobs[job].execution {
         Execution::BuiltIn { .. } => {}
@@ -189,15 +197,15 @@ pub fn release_escrow_after_leases(d: &mut Decider<'_>, job: JobId) {
 
 // Assigning shards.
 
-/// Holds the closure of whichever model a job uses. The two closures have different types, so a function cannot return
-/// either of them directly.
+/// Holds either the closure for built-in kinds or the one for tasks. The two closures have different types, so a
+/// function cannot return either of them directly.
 enum PerModel<B, T> {
     BuiltIn(B),
     Tasks(T),
 }
 
-/// Returns a function that finds a model's objection, if any, to giving a shard to an agent. `wake_at` is told when an
-/// objection may lapse.
+/// Returns a function that says why an agent should not get a shard, for reasons specific to built-in kinds or to
+/// tasks, or `None` if there is no such reason. `wake_at` is called with each time at which the answer may change.
 pub fn objections(
     world: &World,
     (id, shard): (JobId, ShardIndex),
@@ -218,13 +226,14 @@ pub fn objections(
 pub fn stalling_agents(world: &World, (id, shard): (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
     let is_stalling = match world.jobs[id].execution {
         Execution::BuiltIn { .. } => Some(builtin::retries::stalling_agents(world, (id, shard), demand)),
-        // The objections of tasks already rank an agent lower if it has had the task.
+        // Tasks need no such test, because `objections` already prefers agents that have not had the task.
         Execution::Tasks(_) => None,
     };
     move |agent| is_stalling.as_ref().is_some_and(|is_stalling| is_stalling(agent))
 }
 
-/// Prepares a job for leases that are about to be granted.
+/// Prepares a job for leases that are about to be granted. A job of a built-in kind may get tied to the software builds
+/// of its first agent here.
 pub fn before_assignment(world: &mut World, e: &ShardAssigned) {
     match world.jobs[e.job].execution {
         Execution::BuiltIn { .. } => builtin::builds::pin(world, e),
@@ -232,7 +241,8 @@ pub fn before_assignment(world: &mut World, e: &ShardAssigned) {
     }
 }
 
-/// Records leases that have just been granted. `freed_by` is the event that gave their agent room for them.
+/// Updates the spot checks of a built-in kind after leases have been granted. `freed_by` is the event that gave the
+/// agent the capacity for those leases.
 pub fn after_assignment(world: &mut World, e: &ShardAssigned, freed_by: EventIndex) {
     match world.jobs[e.job].execution {
         Execution::BuiltIn { .. } => builtin::spot_checks::assigned(world, e, freed_by),
@@ -267,7 +277,8 @@ pub fn results_accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Ad
     }
 }
 
-/// Lets unfinished jobs use the results that an agent has just signed. Only built-in kinds wait for that.
+/// Processes the results of unfinished jobs that an agent has just signed. This concerns only built-in kinds, because a
+/// task's result counts as soon as it is accepted.
 pub fn results_signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], adapters: &dyn Adapters) {
     builtin::results::signed(world, agent, results, adapters);
 }
@@ -280,8 +291,9 @@ pub fn withdraw_results(world: &mut World, e: &ShardRequeued) -> AgentId {
     }
 }
 
-/// Takes an agent's results out of a job, along with any that cannot be separated from them. The next decisions requeue
-/// their shards. Does nothing once the job has a result, or if its results cannot be verified.
+/// Discards an agent's results in a job, along with any other results that cannot be separated from them. The next
+/// decisions requeue those shards. Does nothing once the job has a result document, or if its results cannot be
+/// verified.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
     match world.jobs.get(id).map(|job| &job.execution) {
         Some(Execution::BuiltIn { .. }) => builtin::recall::recall_results(world, agent, id, adapters),
@@ -290,8 +302,8 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
     }
 }
 
-/// Has the results checked again that only a discredited agent has confirmed. Only built-in kinds need this, because
-/// [`recall_results`] also recalls the rows that the agent has confirmed.
+/// Has the results that only `agent` has confirmed checked again, because that agent is no longer trusted. Only
+/// built-in kinds need this: for tasks, [`recall_results`] already discards the results that the agent has confirmed.
 pub fn recall_confirmations(world: &mut World, agent: AgentId) {
     builtin::spot_checks::recheck_confirmed_by(world, agent);
 }
@@ -306,8 +318,11 @@ pub fn accepts_failure_reports(job: &Job) -> bool {
     }
 }
 
-/// Returns a reason for which a reported failure does not count as one. A shard that has run out of memory or disk
-/// space gets more at once, if that is the reason.
+/// Decides whether a failure that an agent has reported should not count as a failed attempt, and if so returns the
+/// reason to record for requeueing the shards.
+///
+/// That applies to a task that was handed back unstarted, and to a built-in shard that ran out of memory or disk space
+/// and can get more. This function also raises that shard's reservation.
 pub fn excuse_failure(world: &mut World, e: &ShardReportedFailed) -> Option<RequeueReason> {
     match world.jobs[e.job].execution {
         Execution::BuiltIn { .. } => {
@@ -317,7 +332,8 @@ pub fn excuse_failure(world: &mut World, e: &ShardReportedFailed) -> Option<Requ
     }
 }
 
-/// Returns the request that has cancelled the lease which begins with shard `first`, if its job is still running.
+/// If a client has asked to cancel the tasks of the lease that begins with shard `first`, while their job keeps
+/// running, returns the event of that request.
 pub fn cancellation_request(world: &World, job: JobId, first: ShardIndex) -> Option<EventIndex> {
     match world.jobs[job].execution {
         Execution::BuiltIn { .. } => None,
@@ -349,7 +365,8 @@ pub fn leases_ended(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
-/// Handles leases that their agent has just handed back. `built_for` has those that were waiting for a build.
+/// Handles leases that their agent has just returned without starting them. `built_for` lists the leases that were
+/// waiting for the agent to build the job's software.
 pub fn handed_back(world: &mut World, end: LeaseEnd<'_>, built_for: &[LeaseId]) {
     match world.jobs[end.job].execution {
         Execution::BuiltIn { .. } => {}
@@ -371,7 +388,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, report: Op
 pub fn count_failure(world: &mut World, ended: &EndedLease) {
     match world.jobs[ended.requeue.job].execution {
         Execution::BuiltIn { .. } => builtin::trust::count_failure(world, ended),
-        // A client could make its own tasks fail on purpose.
+        // Failed tasks never count, because a client could make its own tasks fail on purpose.
         Execution::Tasks(_) => {}
     }
 }
@@ -433,7 +450,8 @@ pub fn confirmed_count(world: &World, id: JobId) -> u64 {
     }
 }
 
-/// Fails a job unless it has finished, or a wrong result may have caused the failure.
+/// Fails a job unless it has already finished. A job of a built-in kind first has any unconfirmed results checked that
+/// may have caused the failure, and carries on meanwhile.
 pub fn fail_unless_misled(d: &mut Decider<'_>, id: JobId, failure: Failure) {
     match d.world.jobs.unfinished(id).map(|job| &job.execution) {
         Some(Execution::BuiltIn { .. }) => builtin::suspect_inputs::fail_unless_misled(d, id, failure),
@@ -442,7 +460,7 @@ pub fn fail_unless_misled(d: &mut Decider<'_>, id: JobId, failure: Failure) {
     }
 }
 
-/// Frees what a model holds for a job that has just finished.
+/// Frees the state that is specific to built-in kinds or to tasks, for a job that has just finished.
 pub fn job_finished(world: &mut World, id: JobId) {
     match world.jobs[id].execution {
         Execution::BuiltIn { .. } => builtin::jobs::finished(world, id),

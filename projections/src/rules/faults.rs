@@ -13,9 +13,9 @@ pub(super) fn admit(world: &World, e: &RulesFaulted) -> Admitted {
     let is_bounded = e.message.len() <= RulesFaulted::MESSAGE_BYTES_MAX
         && e.jobs.len() <= RulesFaulted::JOBS_MAX
         && e.steps.len() <= Step::ALL.len();
-    ensure(is_bounded, || Rejection::internal("the record of the fault is too large"))?;
+    ensure(is_bounded, || Rejection::internal("the record of a panic in the hub's rules is too large"))?;
     let are_unfinished = e.jobs.iter().all(|job| world.jobs.unfinished(*job).is_some());
-    ensure(are_unfinished, || Rejection::internal("only unfinished jobs can be blamed for a fault"))
+    ensure(are_unfinished, || Rejection::internal("only unfinished jobs can be blamed for a panic in the hub's rules"))
 }
 
 pub(super) fn faulted(world: &mut World, e: &RulesFaulted) {

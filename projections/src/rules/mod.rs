@@ -93,7 +93,8 @@ fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Res
     adapters.adapter(&e.kind, e.adapter_version).map(drop).ok_or_else(missing)
 }
 
-/// Checks that a batch may follow the state, and that this build has the adapters that it needs.
+/// Checks that this build can apply an event batch: the batch does not come after the last batch of the current cluster
+/// format (an upgrade's barrier), and the build has the adapter of each job that the batch submits.
 pub(crate) fn check_compatible(world: &World, batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
     upgrades::check_barrier(world, batch)?;
     for (index, event) in batch.events().take(batch.facts.len()) {
@@ -139,7 +140,8 @@ impl World {
     /// Folds a batch from the log: its facts, then its decisions as recorded.
     ///
     /// # Errors
-    /// If the batch follows a barrier, or this build lacks one of its adapters. The state is then unchanged.
+    /// If the batch follows the last batch of the current cluster format (an upgrade's barrier), or needs an adapter
+    /// that this build lacks. The state is then unchanged.
     ///
     /// # Panics
     /// If the batch does not follow this state's head, or as [`World::apply`] does.
@@ -150,7 +152,8 @@ impl World {
     /// Like [`World::fold`], but calls `observe` with each event and the state right after it.
     ///
     /// # Errors
-    /// If the batch follows a barrier, or this build lacks one of its adapters.
+    /// If the batch follows the last batch of the current cluster format (an upgrade's barrier), or needs an adapter
+    /// that this build lacks.
     pub fn fold_observed(
         &mut self,
         recorded: RecordedBatch<'_>,
@@ -239,7 +242,7 @@ impl World {
     /// Applies one event of the current batch. This never fails for an admitted fact or a derived decision.
     ///
     /// # Panics
-    /// If the event is neither, which means a forged log or a bug.
+    /// If the event is neither an admitted fact nor a derived decision, which means a forged log or a bug.
     pub fn apply(&mut self, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) -> EventMetadata {
         self.apply_encoded(by, event, None, adapters)
     }
@@ -259,7 +262,8 @@ impl World {
         core::mem::take(&mut self.batch.metadata)
     }
 
-    /// Names the job that `admit` or `apply` is about to work on. Applying one of the job's events does so too.
+    /// Records which job `admit` or `apply` is about to work on, so that a panic in the rules can be attributed to that
+    /// job. Applying one of a job's events records the job in the same way.
     pub fn working_on(&mut self, job: JobId) {
         self.batch.current_job = Some((self.batch.index, job));
     }
@@ -269,13 +273,17 @@ impl World {
         self.batch.events().next_back().map_or(0, <[u8]>::len)
     }
 
-    /// Derives and applies the decisions of the current batch. `agenda` is replaced, and does not affect them.
+    /// Derives and applies the decisions of the current event batch.
+    ///
+    /// `agenda` is only an output: it is overwritten with what the leader needs in order to know when to decide next.
     pub fn decide(&mut self, agenda: &mut Agenda, adapters: &dyn Adapters) -> Vec<Event> {
         decide::decide(self, agenda, adapters, None)
     }
 
-    /// Decides a recorded batch that follows this state once more. Returns the decisions, and what led up to the one at
-    /// `index` if that is an assignment.
+    /// Derives the decisions of a recorded event batch again, in order to explain one of them. The batch must directly
+    /// follow this state.
+    ///
+    /// Returns the decisions and, if the event at `index` is an assignment, what the scheduler found while making it.
     pub(crate) fn inquire(
         mut self,
         batch: &EventBatch,
@@ -296,14 +304,14 @@ impl World {
         decide::next_decision_time(self, agenda)
     }
 
-    /// Ends the batch that this state derived, and returns its frame.
+    /// Ends the event batch whose decisions this state has just derived, and returns the batch encoded for the log.
     pub fn finish_batch(&mut self, batch: &EventBatch) -> Vec<u8> {
         let frame = codec::assemble_batch(batch, self.batch.events());
         self.end_batch(&frame, self.head.after(&frame, batch.len()));
         frame
     }
 
-    /// Moves the head past the current batch, whose encoding is `frame`.
+    /// Ends the current event batch, whose encoding is `frame`, and makes `head` the state's position in the log.
     pub(crate) fn end_batch(&mut self, frame: &[u8], head: Head) {
         if self.head.batches == 0 {
             self.genesis = Digest::of(frame);

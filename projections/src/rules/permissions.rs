@@ -13,17 +13,21 @@ use forge_event::{
 
 /// Checks that whoever is behind a fact may cause it.
 ///
-/// A fact without an API key comes from the hub itself. A fact with one needs the key to work at the date `at`, to have
-/// the permission for the fact's target, and to gain no further powers by it.
+/// A fact without an API key comes from the hub itself. Otherwise the key must be valid at the time `at`, must have
+/// permission to act on the fact's target, and must not use the fact to gain more privileges.
 pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     let permission = permission_for(fact);
     let Some(id) = fact.origin.and_then(|by| by.key) else {
         // While no API key exists, facts are allowed without one, so that the first batch can create the first key.
         let is_allowed = permission.is_none() || world.tenants.keys().next().is_none();
-        return ensure(is_allowed, || Rejection::internal("this fact requires an API key"));
+        return ensure(is_allowed, || {
+            Rejection::internal("this type of event can only be recorded for a request with an API key")
+        });
     };
     let key = world.tenants.key(id).filter(|key| key.is_live(at)).ok_or(Rejection::KeyNotLive(id))?;
-    let permission = permission.ok_or_else(|| Rejection::internal("a request cannot cause this fact"))?;
+    let permission = permission.ok_or_else(|| {
+        Rejection::internal("this type of event can only be recorded by the hub itself, not for an API request")
+    })?;
     // The key's reach is how far its permission extends: to nothing, to what is its own, or to everything.
     let credential = world.tenants.users().credential(key);
     let reach = credential.reach(permission);
@@ -34,7 +38,7 @@ pub(super) fn authorise(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
         return provider_keys::authorise(provider, &fact.event, &world.agents);
     }
     if let Some(Target { name, project, owner }) = target_of(world, &fact.event) {
-        // An auditor's invitation belongs to no project, and still has to reach itself.
+        // An auditor's invitation belongs to no project. Its key must still be able to accept that invitation.
         let is_own_invitation = matches!(&fact.event, Event::InvitationAccepted(e) if e.key == id);
         ensure(is_own_invitation || key.sees(project), || Rejection::not_found(&name))?;
         ensure(reach == Reach::Everything || owner == key.user, || world.not_own(permission, &name, owner))?;
@@ -56,7 +60,7 @@ fn permission_for(fact: &Fact) -> Option<Permission> {
         Event::KeyCreated(e) if is_from_hub && e.scopes.contains(&Scope::ClusterAdmin) => None,
         Event::KeyCreated(e) if e.project.is_none() => Some(Permission::OperateCluster),
         Event::KeyCreated(e) if e.user.is_none() => Some(Permission::ManageUsers),
-        // A node that returns with an empty disk replaces its former self.
+        // A node that returns with an empty disk has its old membership removed, without any API key.
         Event::NodeRemoved(_) if is_from_hub => None,
         // The hub deletes what has expired, and closes a job whose client has vanished.
         Event::BlobDeleted(_) | Event::JobDeleted(_) if is_from_hub => None,
@@ -65,7 +69,7 @@ fn permission_for(fact: &Fact) -> Option<Permission> {
     }
 }
 
-/// Something that can belong to a user.
+/// The key, user, blob or job that an event acts on, with the project and the user that it belongs to.
 struct Target {
     name: String,
     project: Option<ProjectId>,
@@ -103,7 +107,7 @@ fn target_of(world: &World, event: &Event) -> Option<Target> {
 fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<String> {
     let missing_scope_in = |scopes: &[Scope]| {
         let scope = scopes.iter().find(|scope| !by.has(**scope))?;
-        Some(format!("that concerns a key with the scope `{scope}`, which this one lacks"))
+        Some(format!("the request affects a key with the scope `{scope}`, which the calling key lacks"))
     };
     // Acting as a user, or removing one, needs every scope that any of that user's keys has.
     let missing_scope_of_user = |user: UserId| {
@@ -136,7 +140,10 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
             // Some users run jobs in place, which means in their own account and folder on a machine. A key for one of
             // them would give access to that account.
             if other_user.is_some_and(|user| world.scheduler.fleet().runs_in_place(user)) {
-                return Some("that user runs jobs in place, so only an operator can give them a new key".into());
+                return Some(
+                    "that user runs jobs in place (in their own account), so only an operator can give them a new key"
+                        .into(),
+                );
             }
             missing_scope_in(&e.scopes).or_else(|| missing_scope_of_user(other_user?))
         }
@@ -149,14 +156,14 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
 }
 
 impl World {
-    /// Returns the rejection for a key that acts on `thing`, which belongs to someone else, when its `permission`
-    /// covers only its own.
+    /// Returns the rejection for an API key that acts on `thing`, which belongs to someone else, although the key's
+    /// `permission` covers only what its own user owns.
     pub fn not_own(&self, permission: Permission, thing: &str, owner: Option<UserId>) -> Rejection {
         let is_for_admins = permission.grantees().iter().any(|grantee| matches!(grantee, Grantee::Admin(_)));
         let reason = match owner.and_then(|owner| self.tenants.users().get(owner)) {
             Some(owner) if is_for_admins => format!("{thing} belongs to {}; ask them or an administrator", owner.name),
             Some(owner) => format!("{thing} belongs to {}; submit a job of your own", owner.name),
-            None => format!("{thing} is not yours alone; ask an administrator"),
+            None => format!("{thing} is shared or does not belong to you; ask an administrator"),
         };
         Rejection::Forbidden { permission, reason }
     }

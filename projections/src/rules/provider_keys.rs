@@ -1,4 +1,4 @@
-//! What counts as a provider's own, for the permissions that its API keys have.
+//! Checks that a provider's API key acts only on that provider's own agents, enrolment tokens, pools and payouts.
 //!
 //! A *provider* owns agents and earns their credits. An *anchor* is an agent that the operator trusts to settle
 //! disputes, so only an operator may enrol or drain one.

@@ -72,8 +72,8 @@ pub fn restore_interrupted(d: &mut Decider<'_>) {
     }
 }
 
-/// Ends the leases of tasks in place that an earlier process of the agent may have started. The process that has just
-/// joined would start them a second time.
+/// When an agent joins, ends its leases of in-place tasks (which run in the user's own folder) that it does not list as
+/// its own. An earlier process of the agent may have started those tasks, and the new process would start them again.
 pub fn end_after_restart(world: &mut World, e: &AgentJoined) {
     for (job, attempt, shards) in in_place::forgotten_leases(world, e) {
         world.working_on(job);
@@ -82,7 +82,7 @@ pub fn end_after_restart(world: &mut World, e: &AgentJoined) {
     }
 }
 
-/// Records an agent's report on its attempts, which changes how long their jobs' escrows last.
+/// Records an agent's progress report on its attempts, and recomputes when the credits reserved for their jobs run out.
 pub fn observed(world: &mut World, e: &AttemptsObserved) {
     for status in &e.attempts {
         if phases::observe(world, e.agent, status) {

@@ -1,4 +1,5 @@
-//! Changes of the cluster format: the barrier that ends one format, and the import that begins the next.
+//! Upgrades of the cluster format. A *barrier* is the last event batch in the old format, and an *import* converts the
+//! state to the new format.
 //!
 //! A build can fold only the batches of its own format, so it takes over from a snapshot of the previous format's last
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
@@ -13,11 +14,13 @@ use forge_event::{Event, EventBatch, EventIndex, JobId, LeaderStarted, NodeId, R
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Incompatible {
     #[error(
-        "the state has format {found} (release {release}), but this build reads only format {supported} and the one \
-         before it"
+        "the cluster's stored state has format {found} (release {release}), but this build reads only format \
+         {supported} and the one before it"
     )]
     Format { found: u8, release: String, supported: u8 },
-    #[error("a batch of the old format follows the barrier of an upgrade")]
+    #[error(
+        "the log has an event batch of the old cluster format after the point at which an upgrade ended that format"
+    )]
     AfterBarrier,
     #[error(
         "job {job} needs version {version} of the `{kind}` adapter, which this release does not have; let the job \
@@ -49,7 +52,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the last finished batch is a barrier.
+    /// Returns whether the last finished event batch is an upgrade's barrier, which is the last batch in the old
+    /// cluster format.
     pub fn is_at_barrier(&self) -> bool {
         self.cluster.versions().barrier().is_some_and(|barrier| barrier.index.0 <= self.head.events)
     }
@@ -76,13 +80,17 @@ pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
         })?;
     }
     ensure(versions.format().checked_add(1) == Some(e.format), || {
-        let reason = format!("format {} does not follow the cluster's format {}", e.format, versions.format());
+        let reason = format!(
+            "format {} does not follow the cluster's format {}; an upgrade advances by exactly one format",
+            e.format,
+            versions.format()
+        );
         Rejection::invalid_transition("upgrade", reason)
     })
 }
 
-/// Checks that a batch does not follow a barrier. Only a recovery may, because it leaves no other node that could have
-/// switched to the next format.
+/// Checks that an event batch does not come after an upgrade's barrier, the last batch in the old cluster format. Only
+/// a cluster recovery may, because it leaves no other node that could have switched to the next format.
 pub(super) fn check_barrier(world: &World, batch: &EventBatch) -> Result<(), Incompatible> {
     let is_recovery = batch.facts.first().is_some_and(|fact| matches!(fact.event, Event::ClusterRecovered(_)));
     if world.is_at_barrier() && !is_recovery { Err(Incompatible::AfterBarrier) } else { Ok(()) }

@@ -25,12 +25,13 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of interrupted attempts that are remembered. Those of the oldest jobs are forgotten first.
 const INTERRUPTED_MAX: u64 = 65_536;
 
-/// The last report on a live attempt.
+/// An agent's latest progress report on a running attempt.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Observed {
     pub agent: AgentId,
     pub phase: Phase,
-    /// Whether the agent has shortened the attempt's batch, whose last task is then the one that is running.
+    /// Whether the agent has given back the unstarted tasks of the batch that this attempt covers. The batch's last
+    /// remaining task is then the one that is running.
     pub is_shortened: bool,
     /// The number of CPUs that the task pays for while it runs.
     pub(crate) cpus: u32,
@@ -39,14 +40,15 @@ pub struct Observed {
     pub(crate) at: Deadline,
     /// See [`AttemptStatus::transferred_bytes`](forge_event::AttemptStatus::transferred_bytes).
     pub(crate) transferred_bytes: u64,
-    /// If the attempt stands for the build that its job's tasks on this agent wait for, the memory reserved for that.
+    /// The memory reserved for building the job's software on this agent, if this is the attempt that is billed for the
+    /// build. `None` for any other attempt.
     pub build_memory_bytes: Option<u64>,
-    /// How long the attempt had stood for a build by `at`.
+    /// How much time of a software build had been billed to this attempt by the time `at`.
     pub(crate) built: DurationMs,
 }
 
 impl Observed {
-    /// Returns how long the attempt has stood for a build, which is billed as one CPU.
+    /// Returns how much time of a software build is billed to this attempt as of `now`. A build is billed as one CPU.
     pub(crate) fn built_by(&self, now: Deadline) -> DurationMs {
         DurationMs(self.built.0 + if self.build_memory_bytes.is_some() { now.0.saturating_sub(self.at.0) } else { 0 })
     }
@@ -62,9 +64,9 @@ impl Observed {
 pub(crate) struct Meter {
     pub count: i64,
     pub running_cpus: i64,
-    /// The CPU time at time 0.
+    /// The constant term of the function, in CPU milliseconds: the total at time `t` is `base_ms + running_cpus * t`.
     base_ms: i128,
-    /// When the job's escrow was last compared with the meter, and when that escrow runs out.
+    /// When the job's reserved credits (its escrow) were last compared with this meter. `due` is when they run out.
     pub read_at: Deadline,
     due: Option<Deadline>,
 }
@@ -97,7 +99,8 @@ impl Meter {
     }
 }
 
-/// An attempt whose lease the hub has ended. Its agent may still deliver its logs or, if it was lost, take it up again.
+/// An attempt whose lease the hub has ended while its agent may still have been running it. The agent may still deliver
+/// the attempt's logs or, if the lease ended because the agent was disconnected, get the attempt back.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub(crate) struct Interrupted {
     pub record: Arc<EndedAttempt>,
@@ -107,7 +110,8 @@ pub(crate) struct Interrupted {
     pub gpus: GpuSet,
     /// Whether the lease covered several tasks. They are requeued separately, so it cannot be granted again.
     pub is_batch: bool,
-    /// The session in which the agent has announced a checkpoint, if it has.
+    /// The epoch of the session in which the agent announced that this attempt is saving a checkpoint, or `None` if it
+    /// has announced none.
     pub saving: Option<Epoch>,
 }
 
@@ -121,11 +125,12 @@ fn key(lease: LeaseId) -> Key {
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Attempts {
     observed: CowMap<Key, Observed>,
-    /// The observed attempts that have not started.
+    /// The attempts that were last reported as fetching inputs or building software, each with its agent.
     fetching: CowMap<Key, AgentId>,
     /// The attempts whose agents have been asked to hand them back, each with the agent that should get its task.
     move_targets: CowMap<Key, AgentId>,
-    /// The same attempts by target, each with the time at which its move was requested.
+    /// The attempts of `move_targets`, indexed by the agent that should get the task, each with the time at which the
+    /// move was requested.
     incoming_moves: CowMap<(AgentId, Key), Elapsed>,
     /// The meters of the jobs that have observed attempts.
     meters: CowMap<JobId, Meter>,
@@ -152,7 +157,7 @@ impl Attempts {
         self.observed.first_key().is_some()
     }
 
-    /// Returns a job's observed attempts.
+    /// Returns those attempts of a job on which agents have reported progress, each with its latest report.
     pub fn of_job(&self, job: JobId) -> impl Iterator<Item = (LeaseId, &Observed)> {
         self.observed.of(job).map(move |(&(shard, attempt), seen)| (LeaseId { job, shard, attempt }, seen))
     }
@@ -165,12 +170,14 @@ impl Attempts {
         (attempts.collect(), is_partial)
     }
 
-    /// Returns the agent that a task should move to, if its own agent has been asked for it and has not answered.
+    /// Returns the agent to which an unstarted task should move, if its current agent has been asked to hand the task
+    /// back and has not answered yet.
     pub fn move_target(&self, lease: LeaseId) -> Option<AgentId> {
         self.move_targets.get(&key(lease)).copied()
     }
 
-    /// Returns when each of the unanswered moves to an agent was requested.
+    /// For each task that should move to `target` but has not been handed back by its current agent, returns when the
+    /// move was requested.
     pub(crate) fn incoming_moves(&self, target: AgentId) -> impl Iterator<Item = Elapsed> {
         self.incoming_moves.of(target).map(|(_, requested_at)| *requested_at)
     }
@@ -207,7 +214,8 @@ impl Attempts {
         }
     }
 
-    /// Replaces the last report on an attempt. An attempt that has started can no longer move.
+    /// Records the latest progress report on an attempt. If the attempt has started, any request to move its task to
+    /// another agent is dropped.
     pub(crate) fn observe(&mut self, lease: LeaseId, seen: Observed) {
         if seen.phase >= Phase::Running {
             self.forget_move(lease);
@@ -254,7 +262,8 @@ impl Attempts {
         self.interrupted.insert(key(attempt.record.lease), attempt);
     }
 
-    /// Moves the announcement of an attempt's checkpoint, if there is one, to its agent's session `epoch`.
+    /// If an agent has announced that an interrupted attempt is saving a checkpoint, keeps that announcement valid in
+    /// the agent's new session `epoch`.
     pub(crate) fn keep_saving(&mut self, agent: AgentId, lease: LeaseId, epoch: Epoch) {
         if let Some(attempt) = self.interrupted.get_mut(&key(lease))
             && attempt.record.agent == agent
@@ -268,7 +277,7 @@ impl Attempts {
         self.interrupted.remove(&key(lease))
     }
 
-    /// Forgets a job that has no leases left.
+    /// Forgets the interrupted attempts of a job that has no leases left.
     pub(crate) fn forget_job(&mut self, job: JobId) {
         self.interrupted.take_of(job);
     }

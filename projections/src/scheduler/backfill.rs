@@ -40,34 +40,35 @@ use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, GpuSet, JobId, Resource
 /// A whole GPU, in the thousandths in which GPUs are counted.
 const GPU_PERMILLE: u32 = 1000;
 
-/// The agents that are being kept free in one event batch.
+/// The agents that one event batch keeps free for large shards that do not fit anywhere yet.
 pub type WithheldAgents = BTreeMap<AgentId, Withheld>;
 
-/// What an agent is being kept free for, and what other work may use meanwhile.
+/// How an agent is being kept free for a large shard, and so what other work may use on that agent meanwhile.
 #[derive(Clone, Copy, Debug)]
 pub enum Withheld {
     /// Other work may reserve nothing.
     Entirely,
-    /// Other work may backfill the agent.
+    /// Other work may use the agent, as long as that does not delay the large shard's planned start.
     Until(Plan),
 }
 
-/// When waiting shards can start on one agent, if its leases last until their planned ends.
+/// When large waiting shards can start on an agent that is kept free for them, assuming that each of its leases lasts
+/// until its planned end.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// What each of the waiting shards needs on this agent.
     needed: Resources,
     /// The number of those shards.
     count: u64,
-    /// When the first of them can start.
+    /// When the first of the waiting shards can start.
     pub start: Elapsed,
-    /// What is left at that time, beside as many of the shards as can start then.
+    /// The resources that are still free at `start`, once as many of the waiting shards as fit have started.
     spare: Resources,
 }
 
 impl Withheld {
-    /// Returns how many leases that each reserve `each` may be granted now. `end` is their planned end, if they have a
-    /// time limit.
+    /// Returns how many leases of other work may start on this agent now, without delaying the large shard that it is
+    /// kept free for. Each lease would reserve `each`, and would end by `end`, which is `None` without a time limit.
     pub(crate) fn backfill_count(&self, each: Resources, end: Option<Elapsed>) -> u32 {
         match self {
             Withheld::Entirely => 0,
@@ -76,7 +77,8 @@ impl Withheld {
         }
     }
 
-    /// Returns the largest size that could backfill the agent, given the same `end`.
+    /// Returns the most resources that other work may reserve on this agent without delaying the large shard that it is
+    /// kept free for. The work would end by `end`, which is `None` without a time limit.
     pub(super) fn backfill_size(&self, end: Option<Elapsed>) -> Resources {
         match self {
             Withheld::Entirely => Resources::NONE,
@@ -97,7 +99,8 @@ impl Scheduler {
 
     /// Chooses the eligible agents to keep free for `count` shards that do not fit now.
     ///
-    /// `blocked` and `seen_max` limit the search, as in [`Fleet::large_enough`](super::Fleet::large_enough).
+    /// The search skips agents that are large enough for a size in `blocked`, which has the sizes of earlier work that
+    /// agents are kept free for. It considers at most `seen_max` agents of each class.
     pub(crate) fn withhold(
         &self,
         (demand, count): (&Demand, u64),
@@ -130,7 +133,8 @@ impl Scheduler {
         withheld
     }
 
-    /// Brings the plan for an agent up to date after the agent has been backfilled.
+    /// Recomputes when a large shard can start on an agent that is kept free for it, after other work has been assigned
+    /// to that agent.
     pub(crate) fn replan(&self, agent: AgentId, withheld: &mut Withheld) {
         if let Withheld::Until(plan) = withheld {
             *plan = self.plan(agent, plan.needed, plan.count);
@@ -178,7 +182,7 @@ pub(crate) struct Timetable {
     capacity: Resources,
     /// Nothing starts before this time.
     from: Elapsed,
-    /// Sorted by their ends.
+    /// The reservations, sorted by the time at which they end.
     entries: Vec<Entry>,
 }
 
@@ -189,7 +193,8 @@ struct Entry {
 }
 
 impl Timetable {
-    /// Returns when a shard fits that the agent is large enough for. The time may be in the past.
+    /// Returns the earliest time at which the `needed` resources are free on the agent, which must have that much
+    /// capacity. The time may be in the past.
     pub fn earliest_start(&self, needed: Resources) -> Elapsed {
         if self.free_at(self.from).covers(needed) {
             return self.from;
@@ -199,7 +204,8 @@ impl Timetable {
         self.entries.get(too_early_count).map_or(self.from, |entry| entry.end)
     }
 
-    /// Adds a shard that fits at `start`. Later ones start no earlier.
+    /// Adds a shard's reservation from `start` to `end`. The shard must fit at `start`, and shards that are added later
+    /// start no earlier.
     pub fn add(&mut self, reserved: Resources, start: Elapsed, end: Elapsed) {
         self.from = start;
         self.entries.retain(|entry| entry.end > start);

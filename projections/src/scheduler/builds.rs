@@ -1,9 +1,10 @@
-//! Leases that are set aside while their agent builds their job's software.
+//! Leases that are *parked*: they give up their reservation while their agent builds their job's software.
 //!
 //! Such a lease keeps the agent's access to the job's files, but reserves nothing, so other jobs use its CPU. The agent
 //! gets no more of that job until it has handed these leases back, and their tasks then prefer it.
 //!
-//! Of a job's tasks that wait on one agent, exactly one stands for the build: it reserves its memory, and pays for it.
+//! Of a job's tasks that wait on one agent, exactly one *stands for* the build: that task reserves the build's memory,
+//! and is billed for the build's time.
 //!
 //! A *grant* is the set of an agent's leases that came from one assignment. An attempt is *observed* once its agent has
 //! reported its phase, and it stands for the build if its report has `build_memory_bytes`.
@@ -12,25 +13,26 @@ use super::{Observed, Scheduler};
 use crate::cluster::Deadline;
 use crate::jobs::Job;
 use forge_event::{
-    AgentId, DurationMs, EventIndex, JobId, LeaseId, Phase, Runs, build_memory_bytes, is_set_aside_by_build,
+    AgentId, DurationMs, EventIndex, JobId, LeaseId, Phase, Runs, build_memory_bytes, is_parked_by_build,
 };
 
 impl Scheduler {
     /// Frees the resources that a lease has reserved, because the event `reported` shows that its agent is still
     /// building the job's software. Does nothing for an attempt that keeps its reservation during a build.
-    pub(crate) fn set_aside(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
+    pub(crate) fn park(&mut self, agent: AgentId, lease: LeaseId, reported: EventIndex) {
         let grant = self.leases.find(agent, lease).expect("only live leases are observed");
-        // A task is set aside only a limited number of times. After that, it keeps its reservation during builds.
-        if grant.set_aside.contains(lease.shard) || !is_set_aside_by_build(lease, grant.number) {
+        // A task is parked only a limited number of times. After that, it keeps its reservation during builds.
+        if grant.parked.contains(lease.shard) || !is_parked_by_build(lease, grant.number) {
             return;
         }
-        self.fleet.update(agent, |record| record.set_aside(grant.reserved, grant.gpus, reported));
+        self.fleet.update(agent, |record| record.park(grant.reserved, grant.gpus, reported));
         let assigned = grant.assigned;
         let grant = self.leases.granted_mut(agent, assigned).expect("the grant is live");
-        grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
+        grant.parked = Runs::unsorted(grant.parked.iter().chain([lease.shard]).collect());
     }
 
-    /// Lets one of a job's waiting tasks stand for its build on an agent, unless one does already.
+    /// Chooses one of a job's tasks that wait on an agent for the job's software to be built, to reserve the build's
+    /// memory and to be billed for its time. Does nothing if a task has been chosen already.
     ///
     /// `unbilled` is how long the build may have run by `now` without anyone paying for it, and the chosen task is
     /// billed for that time too. `now` is on the lease clock, which stops during the hub's outages.
@@ -54,10 +56,10 @@ impl Scheduler {
             }
         }
         let Some((lease, seen)) = first_waiting else { return };
-        // A task that is set aside reserves memory for the build, as far as the agent has any free. Any other task
+        // A task that is parked reserves memory for the build, as far as the agent has any free. Any other task
         // builds within its own reservation.
         let mut memory_bytes = 0;
-        if self.is_set_aside(agent, lease) {
+        if self.is_parked(agent, lease) {
             let needed_bytes = build_memory_bytes(job.demand(lease.shard).resources().memory_bytes);
             memory_bytes = needed_bytes.min(self.fleet[agent].free().memory_bytes);
         }
@@ -69,14 +71,15 @@ impl Scheduler {
     }
 
     /// Returns whether a lease has given up its reservation while its agent builds the job's software.
-    pub fn is_set_aside(&self, agent: AgentId, lease: LeaseId) -> bool {
-        self.leases.find(agent, lease).is_some_and(|grant| grant.set_aside.contains(lease.shard))
+    pub fn is_parked(&self, agent: AgentId, lease: LeaseId) -> bool {
+        self.leases.find(agent, lease).is_some_and(|grant| grant.parked.contains(lease.shard))
     }
 
-    /// Returns whether any of an agent's leases of a job is set aside.
+    /// Returns whether any of an agent's leases of a job has given up its reservation to wait for the job's software to
+    /// be built.
     pub fn is_building(&self, agent: AgentId, job: JobId) -> bool {
-        self.fleet[agent].set_aside_count > 0
-            && self.leases.of(agent).iter().any(|grant| grant.job == job && !grant.set_aside.is_empty())
+        self.fleet[agent].parked_count > 0
+            && self.leases.of(agent).iter().any(|grant| grant.job == job && !grant.parked.is_empty())
     }
 
     /// Returns whether a job has tasks on agents, and all of them are waiting for its software.

@@ -20,10 +20,11 @@ pub struct AgentClass {
     pub kinds: Vec<String>,
     /// ⌊log₂ memory in bytes⌋, or 0 if unknown.
     pub memory_log2: u8,
-    /// The agents' provider and what it allows, if they run any project's commands.
+    /// The agents' provider, and what their owner allows tasks to do. `None` if the agents run no project's programs.
     pub commands: Option<(ProviderId, CommandConsent)>,
     pub features: Option<Features>,
-    /// Whether `features` has [`Features::VERIFY_ONLY`], which is too slow to look up in every search.
+    /// Whether the agents run only verified tasks. This caches whether `features` has [`Features::VERIFY_ONLY`], which
+    /// is too slow to look up in every search.
     #[serde(default)]
     pub only_verifies: bool,
     /// The user whom the agents name as their owner, if that user has confirmed it.
@@ -50,13 +51,15 @@ impl AgentClass {
         AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies, owner }
     }
 
-    /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.
+    /// Returns a copy of this class whose GPUs are reduced to `permille` thousandths of a GPU. Even with 0, the copy
+    /// differs from the class of agents without GPUs.
     pub(super) fn with_free_gpus(&self, permille: u32) -> AgentClass {
         let gpu = self.gpu.as_deref().map(|own| Gpus { permille, ..Gpus::of(own) }.to_string());
         AgentClass { gpu, ..self.clone() }
     }
 
-    /// Returns whether agents of this class can meet a demand, if they are large enough and have the consent.
+    /// Returns whether the capabilities of this class meet a shard's requirements. The caller still has to check each
+    /// agent's capacity, and its permission to run the project's programs.
     pub(super) fn meets(&self, demand: &Demand) -> bool {
         self.meets_with_gpus(demand, u32::MAX)
     }

@@ -1,4 +1,4 @@
-//! A demand as a list of single conditions, for telling users which one the agents fail.
+//! Splits a shard's requirements into single conditions, so that users can be told which condition the agents fail.
 //!
 //! A `Demand` is all that a shard requires of its agent. Each condition has one of two tests:
 //!
@@ -18,7 +18,7 @@ use alloc::vec::Vec;
 use forge_contract::states::Mismatch;
 use forge_event::{AgentId, Capabilities, Features, ProviderId, Requirements};
 
-/// One thing that a demand asks of an agent.
+/// One of the conditions that an agent has to meet in order to run a shard, such as having a certain GPU.
 pub(crate) struct Condition {
     /// Describes the agents that pass, such as `gpu=a100`.
     pub name: String,
@@ -38,14 +38,14 @@ impl Condition {
 }
 
 pub(crate) enum Test {
-    /// The agent meets this demand, which consists only of the condition.
+    /// An agent passes if it meets this `Demand`, which requires nothing but the one condition.
     Meets(Demand),
-    /// The agent is not refused for this reason.
+    /// An agent passes unless this is the first reason for which it may not run the project's tasks.
     Lacks(Refusal),
 }
 
 impl Fleet {
-    /// Splits a demand into its conditions, starting with consent.
+    /// Splits a shard's requirements into single conditions, starting with the permissions that the agent needs.
     ///
     /// Users are told the first condition that fails, so the order matters. Conditions that no agent can fail are
     /// mostly left out, such as a single CPU, or a kind or a feature that every known class accepts.

@@ -34,22 +34,25 @@ pub enum Refusal {
     Secret,
     /// The tasks need a volume that the owner does not provide for the project.
     Volume,
-    /// The tasks run in place, but the agent is not the submitter's, and has their folder in no writable volume.
+    /// The tasks run in place (in the submitter's folder), but the agent does not belong to the submitter, and none of
+    /// its writable volumes contains that folder.
     Folder,
     /// The tasks run in place, but the submitter has not allowed the agent's provider.
     Submitter,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,
-    /// The agent has been outvoted in the project, and the job is not verified.
+    /// Other agents have outvoted one of this agent's results in the project, so it may run only verified jobs, and
+    /// this job is not verified.
     Outvoted,
 }
 
-/// Why an agent gets no unchecked work of a project.
+/// The restriction of an agent to a project's verified jobs, imposed because other agents outvoted one of its results.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Outvoted {
-    /// The job in which it was first outvoted, or in which an earlier agent on its machine was.
+    /// The job in which the agent, or an earlier agent on the same machine, was first outvoted.
     pub job: JobId,
-    /// How often it still has to agree with other machines.
+    /// How many more of the agent's results have to agree with those of other machines before the restriction is
+    /// lifted.
     pub agreements_left: u8,
     /// Whether the agent has left, and a new agent on its machine has the same restriction.
     #[serde(default)]
@@ -76,7 +79,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the first consent that agents of a class lack for a demand, if any.
+    /// Returns the first permission that agents of a class lack in order to run tasks with this demand, or `None` if
+    /// they have all of them.
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
         let needed = demand.consent.as_ref()?;
         // An owner can restrict an agent to verified tasks.
@@ -121,7 +125,8 @@ impl Fleet {
         self.in_place_users.set_member(e.user, true);
     }
 
-    /// Returns whether a user's key may open their account on a machine, or their stored environments.
+    /// Returns whether a user has ever registered as an agent's owner, or has set whether a provider may run their jobs
+    /// in place. Such a user's API key may give access to their account on a machine, and to their stored environments.
     pub(crate) fn runs_in_place(&self, user: UserId) -> bool {
         self.in_place_users.contains(&user)
     }
@@ -135,12 +140,13 @@ impl Fleet {
         self.outvoted.take_of(project);
     }
 
-    /// Returns why an agent gets no unchecked work of a project, if that is so.
+    /// Returns the restriction that limits an agent to a project's verified jobs because it was outvoted, or `None` if
+    /// the agent is not restricted in that project.
     pub fn outvoted_in(&self, project: ProjectId, agent: AgentId) -> Option<Outvoted> {
         self.outvoted.get(&(project, agent)).copied()
     }
 
-    /// Returns the projects that give an agent no unchecked work.
+    /// Returns the projects in which an agent is restricted to verified jobs because it was outvoted.
     pub fn outvotes(&self, agent: AgentId) -> impl Iterator<Item = (ProjectId, Outvoted)> {
         let entries = self.outvoted.iter().filter(move |((_, other), _)| *other == agent);
         entries.map(|((project, _), outvoted)| (*project, *outvoted))
@@ -160,7 +166,8 @@ impl Fleet {
             && !demand.features.contains(Features::VERIFY)
     }
 
-    /// Returns whether an agent's own record keeps it from shards that its class could run.
+    /// Returns whether an agent may not run shards with this demand even if its capabilities suit them, because it is
+    /// excluded from their job, or is restricted to verified jobs and theirs is not one.
     pub(super) fn is_excluded_or_restricted(&self, id: AgentId, demand: &Demand) -> bool {
         demand.excludes(id) || self.needs_checks(id, demand)
     }
@@ -170,7 +177,8 @@ impl Fleet {
         self.outvoted.insert((project, agent), Outvoted { job, agreements_left: AGREEMENTS_MIN, is_inherited: false });
     }
 
-    /// Gives an agent the restrictions of its predecessor, which keeps them too in case it returns.
+    /// Copies an agent's restrictions to verified work to `heir`, a new agent on the same machine. The `predecessor`
+    /// keeps them too, in case it returns.
     pub(crate) fn pass_on_outvotes(&mut self, predecessor: AgentId, heir: AgentId) {
         for (project, outvoted) in Vec::from_iter(self.outvotes(predecessor)) {
             self.outvoted.insert((project, heir), Outvoted { is_inherited: false, ..outvoted });
@@ -178,7 +186,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the number of connected agents that could run shards with this demand if they were not restricted.
+    /// Returns the number of connected agents that could run shards with this demand, except that they were outvoted in
+    /// the project and so may run only verified jobs.
     pub fn restricted_count(&self, demand: &Demand) -> usize {
         let Some(needed) = &demand.consent else { return 0 };
         let is_suitable = |id: &AgentId| {
@@ -190,7 +199,8 @@ impl Fleet {
         self.outvoted_of(needed.project).filter(is_suitable).count()
     }
 
-    /// Counts a confirmed result towards clearing an outvoted agent.
+    /// Counts a confirmed result of an agent that is restricted to a project's verified jobs, and lifts the restriction
+    /// once the agent has enough of them.
     pub(crate) fn count_agreement(&mut self, project: ProjectId, agent: AgentId) {
         let Some(outvoted) = self.outvoted.get_mut(&(project, agent)) else { return };
         outvoted.agreements_left -= 1;
@@ -209,7 +219,8 @@ impl Fleet {
 }
 
 impl Scheduler {
-    /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
+    /// Marks for revocation those of an agent's leases that its owner, the project or the submitter no longer allows.
+    /// `cause` is the event that withdrew the permission.
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
         // Some refusals block only new leases, and leave running ones alone: being quarantined or outvoted, and a
         // missing volume or folder, whose file server may only be slow. The first task's demand stands for the job's.

@@ -32,10 +32,12 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
 const PROVIDER_CLASSES_MAX: usize = 256;
-/// A cap on a demand's GPUs, in thousandths, with which any free share of a suitable GPU is enough.
+/// The smallest amount of a GPU, in thousandths. A search that caps the required GPUs at this value matches any agent
+/// with some part of a suitable GPU free.
 const ANY_FREE_GPU: u32 = 1;
 
-/// The free and the total resources of an agent with room, or bounds on them for a group of agents.
+/// The free and the total resources of an agent that can take another lease. For a group of such agents, it holds the
+/// bounds that let a search skip the whole group.
 #[derive(Clone, Copy, Debug)]
 struct ResourceBounds {
     free_max: Resources,
@@ -64,7 +66,7 @@ impl ResourceBounds {
     }
 }
 
-/// The capacity of all agents.
+/// The scheduler's records of all enrolled agents, with indexes for finding an agent that can take a shard.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Fleet {
     #[serde(rename = "workers")]
@@ -72,8 +74,9 @@ pub struct Fleet {
     classes: Interner<AgentClass>,
     /// The number of each provider's agents in each class.
     provider_classes: CowMap<(ProviderId, u32), u32>,
-    /// The free resources and the capacity of the agents with room, by class and rank. An agent with GPUs in use is
-    /// listed under the class that has only its free GPUs, so that no search has to skip agents whose GPUs are taken.
+    /// The free and the total resources of each agent that can take another lease, keyed by class number and rank. An
+    /// agent with GPUs in use is listed under a class that has only its free GPUs, so that no search has to skip agents
+    /// whose GPUs are taken.
     ready: CowMap<(u32, Rank), (Resources, Resources), ResourceBounds>,
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
@@ -86,7 +89,7 @@ pub struct Fleet {
     /// The providers that each user allows to run their jobs in place.
     #[serde(default)]
     pub(super) trusted_providers: CowSet<(UserId, ProviderId)>,
-    /// The users who have ever claimed an agent or allowed a provider to run their jobs in place.
+    /// The users who have ever registered as an agent's owner, or set whether a provider may run their jobs in place.
     #[serde(default)]
     pub(super) in_place_users: CowSet<UserId>,
 }
@@ -155,13 +158,13 @@ impl Fleet {
         !self.ready.is_empty()
     }
 
-    /// Returns the number of agents with room whose class meets a demand.
+    /// Returns the number of agents that can take another lease and whose capabilities meet a shard's requirements.
     pub(crate) fn ready_count(&self, demand: &Demand) -> u64 {
         self.ready_classes(demand, u32::MAX).map(|class| u64::from(self.ready_counts[class as usize])).sum()
     }
 
-    /// Returns the classes that have agents with room, and that meet a demand whose GPUs are capped at
-    /// `gpu_permille_max`.
+    /// Returns the numbers of the agent classes that meet a shard's requirements and have an agent that can take
+    /// another lease. At most `gpu_permille_max` thousandths of a GPU count as required.
     fn ready_classes(&self, demand: &Demand, gpu_permille_max: u32) -> impl Iterator<Item = u32> {
         let matches = move |class: &AgentClass| {
             class.meets_with_gpus(demand, gpu_permille_max) && self.class_refusal(class, demand).is_none()
@@ -185,20 +188,21 @@ impl Fleet {
         self.best_of_each_class(demand, is_eligible).into_iter().min().map(|(.., id)| id)
     }
 
-    /// Returns the agents with room in one class whose bounds `may_match`, best first.
+    /// Returns the ranks of one class's agents that can take another lease and whose resources pass `may_match`, best
+    /// first.
     fn search(&self, class: u32, may_match: impl Fn(&ResourceBounds) -> bool + Copy) -> impl Iterator<Item = Rank> {
         let ranks = (class, Rank::default())..=(class, (u8::MAX, u32::MAX, AgentId(u64::MAX)));
         self.ready.search(ranks, may_match).map(|((_, rank), _)| *rank)
     }
 
-    /// Returns whether an agent with room is in a class that could run this requirement class, now or once its GPUs are
-    /// free.
+    /// Returns whether any agent that can take another lease has the capabilities in `requirement_class`, which are a
+    /// shard's requirements apart from CPUs, memory and disk space. The agent's GPUs need to be only partly free.
     pub(crate) fn any_ready_for(&self, requirement_class: &Demand) -> bool {
         self.ready_classes(requirement_class, ANY_FREE_GPU).next().is_some()
     }
 
-    /// Returns the sizes of one requirement class for which an agent has room now, or for which one could be withheld.
-    /// A search of the queue can skip any work that is larger.
+    /// Returns the shard sizes for which an agent that meets `requirement_class` has free resources now, or could be
+    /// kept free (withheld). A search of the queue can skip any larger work with those requirements.
     ///
     /// `blocked` has the sizes for which agents are withheld already. No agent that could run one of those is withheld
     /// for later work of the same requirement class, which has to wait until it is first in line.
@@ -252,11 +256,11 @@ impl Fleet {
         free_capacity.into_inner()
     }
 
-    /// Returns the eligible agents with room that could run a shard once they are emptier, and whether that list is
-    /// complete. It has only the best `seen_max` agents of each class.
+    /// Returns the eligible agents that can take another lease, and that would fit a shard once some of their work has
+    /// ended. The list has only the best `seen_max` agents of each class, and the boolean says whether it is complete.
     ///
-    /// `blocked` has the sizes of earlier work for which agents are withheld already, and an agent that is large enough
-    /// for one of those is left out.
+    /// `blocked` has the sizes of earlier work for which agents are already being kept free. An agent that is large
+    /// enough for one of those sizes is left out.
     pub(crate) fn large_enough(
         &self,
         demand: &Demand,
@@ -309,7 +313,8 @@ impl Fleet {
         self.update(id, |agent| agent.is_pooled = true);
     }
 
-    /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
+    /// Checks that the capabilities which a joining agent declares do not give its provider more than
+    /// [`PROVIDER_CLASSES_MAX`] classes, or distinct sets of capabilities.
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
         let FleetAgent { provider, class: old_class, registered_owner, .. } = &self[e.agent];
         let new_class = AgentClass::of(&e.capabilities, *provider, *registered_owner);
@@ -321,7 +326,10 @@ impl Fleet {
         // Count the classes other than the new one, which then needs one more place.
         let other_count = remaining_classes.filter(|(class, _)| self.classes[**class] != new_class).count();
         ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
-            detail: alloc::format!("provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes"),
+            detail: alloc::format!(
+                "provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes (distinct sets of capabilities), \
+                 which is the limit"
+            ),
         })
     }
 
@@ -346,7 +354,8 @@ impl Fleet {
         self.update(id, |agent| agent.class = Some(class));
     }
 
-    /// Records that a user vouches for an agent, which has these `capabilities` if it has ever connected.
+    /// Records that a user has registered as an agent's owner. `capabilities` are those of the agent's last session,
+    /// and are ignored if it has never connected.
     pub(crate) fn set_owner(&mut self, id: AgentId, user: UserId, capabilities: &Capabilities) {
         self.update(id, |agent| agent.registered_owner = Some(user));
         self.in_place_users.set_member(user, true);
@@ -412,7 +421,8 @@ impl Fleet {
         });
     }
 
-    /// Adopts what follows from an agent's trust level.
+    /// Updates an agent's record after its trust level has changed. `lease_limit` caps its leases of built-in kinds,
+    /// and `is_suspect` says that it is quarantined or removed.
     pub(crate) fn set_trust(&mut self, id: AgentId, lease_limit: u32, is_suspect: bool) {
         self.update(id, |agent| {
             agent.lease_limit = lease_limit;

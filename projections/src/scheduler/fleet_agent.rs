@@ -2,7 +2,7 @@
 //!
 //! A long shard *reserves* its resources on the agent. A short one is *prefetched* instead: it reserves nothing, and
 //! waits in the agent's queue. The *window* is the number of prefetched shards that the agent may hold. It adapts to
-//! the *turnaround*, the time from an assignment to the acceptance of its result. A lease is *set aside* if it has
+//! the *turnaround*, the time from an assignment to the acceptance of its result. A lease is *parked* if it has
 //! given up its reservation while the agent builds the job's software.
 //!
 //! An agent's *trust level* caps its leases of built-in kinds, but not those of *tasks*, which run the client's own
@@ -19,40 +19,44 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The smallest window per CPU, so that the next shard is always at hand.
+/// The minimum number of short shards per CPU that an agent may hold at once, so that its next shard is always at hand.
 pub(crate) const LEASES_PER_CPU: u32 = 2;
-/// A full window doubles while the mean turnaround is below the first value, because the agent is then limited by the
-/// network. It shrinks above the second, because a long queue at one agent only delays its shards.
+/// The range of the mean time from assignment to accepted result (the turnaround) that an agent's prefetch window aims
+/// for. Below the first value, the agent is limited by the network, so a full window doubles. Above the second, shards
+/// only wait in the agent's queue, so the window shrinks.
 const TURNAROUND_TARGET_MS: (u32, u32) = (20, 200);
-/// The turnaround bounds for growing and shrinking the window of an agent that is limited by the hub, where its results
-/// queue up regardless.
+/// Replaces `TURNAROUND_TARGET_MS` for an agent that computes faster than the hub can commit its results. Those results
+/// wait at the hub whatever the size of the prefetch window, so a longer time from assignment to acceptance is allowed.
 const HUB_BOUND_TURNAROUND_TARGET_MS: (u32, u32) = (250, 1000);
-/// The smallest window of an agent that is limited by the hub. It amortises the hub's cost per packet, batch and
-/// signature.
+/// The minimum number of short shards that an agent may hold at once if it computes faster than the hub can commit its
+/// results. This amortises the hub's cost per packet, event batch and signature.
 const HUB_BOUND_WINDOW_MIN: u32 = 16;
 /// For tasks whose run time is known, the prefetch window holds at least this much work per CPU. The agent needs more
 /// work while results are uploaded, and tasks can share an upload only if the agent has them at the same time.
 const TASK_WINDOW_MS: u64 = 200;
-/// Links are ranked by the time that a download of this size takes.
+/// Agents' network links are ranked by the time that a download of this many bytes takes.
 const RANKED_BYTES: u64 = 32 << 10;
 /// The highest slowdown, as a percentage of the usual run time, that one measurement can record. The cap keeps a single
 /// outage from dominating an agent's mean.
 const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
-/// The slowdown from which an agent counts as slow.
+/// An agent counts as slow if its mean run time is at least this percentage of that of similar agents.
 const SLOW_PERCENT: u32 = 200;
-/// The base delay and penalty in the rank of a pool's agent that has an idle CPU. They put it just behind idle agents
-/// outside pools.
+/// The first two parts of the `Rank` (expected delay and base penalty) of a pool's agent that has an idle CPU. With
+/// these values, the scheduler chooses such an agent just after the idle agents outside pools.
 const POOLED_DELAY: u8 = 4;
 const POOLED_PENALTY: u32 = 1 << 16;
 
-/// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
+/// The key by which the scheduler chooses among agents that can take a lease, lowest first. It consists of the expected
+/// delay (how full the agent's prefetch window would be, in eighths), a penalty for failures, a slow link and load, and
+/// the agent's ID.
 pub(super) type Rank = (u8, u32, AgentId);
 
 /// When an agent's window of prefetched shards grows and shrinks.
 struct WindowTargets {
-    /// A full window grows while the mean turnaround is below this.
+    /// A full prefetch window grows while the mean time from assignment to accepted result is below this.
     grow_below_ms: u32,
-    /// The window shrinks while the mean turnaround is above this, down to `window_min`.
+    /// The prefetch window shrinks, down to `window_min`, while the mean time from assignment to accepted result is
+    /// above this.
     shrink_above_ms: u32,
     window_min: u32,
 }
@@ -79,7 +83,7 @@ pub struct FleetAgent {
     pub slowdown_percent: u32,
     pub accepted_count: u64,
     pub failed_count: u64,
-    /// When the agent has announced that it will shut down.
+    /// The time at which the agent will shut down, if it has announced one.
     pub leaves_at: Option<Elapsed>,
     /// The time from the first connection of the agent's process until `leaves_at`.
     pub(crate) lifetime: Option<DurationMs>,
@@ -95,7 +99,7 @@ pub struct FleetAgent {
     pub(super) provider: ProviderId,
     /// Whether a pool has started the agent, whose machine is then given back once it has no work.
     pub(crate) is_pooled: bool,
-    /// The user who has claimed the agent, or whose pool has started it.
+    /// The user who has registered as the agent's owner, or whose pool has started the agent.
     #[serde(default)]
     #[serde(rename = "claimant")]
     pub(super) registered_owner: Option<forge_event::UserId>,
@@ -106,11 +110,12 @@ pub struct FleetAgent {
     /// The number of the agent's leases that were sent ahead, and reserve nothing.
     pub(super) prefetched: u32,
     /// The number of the agent's leases that wait for a build. They are neither prefetched nor reserved.
-    pub(super) set_aside_count: u32,
+    #[serde(rename = "set_aside_count")]
+    pub(super) parked_count: u32,
     /// The number of the agent's leases that are for tasks.
     pub(super) task_leases: u32,
-    /// The cap that the agent's trust level puts on its leases of built-in kinds. Tasks are exempt: they are never
-    /// spot-checked, so they could not earn a higher cap.
+    /// The cap that the agent's trust level puts on its leases of built-in kinds. Tasks are exempt, because their
+    /// results never change a trust level, so they could not earn a higher cap.
     pub(super) lease_limit: u32,
     /// Whether the agent is quarantined or removed, and therefore gets no tasks.
     pub(super) is_suspect: bool,
@@ -132,7 +137,8 @@ impl FleetAgent {
             .min(self.leases_left_in_shortage())
     }
 
-    /// Returns the number of leases to which a shortage limits the agent, or `u32::MAX`.
+    /// Returns the temporary cap on the agent's leases after it has run short of a resource, such as disk space, or
+    /// `u32::MAX` if there is no such cap.
     pub fn leases_max(&self) -> u32 {
         self.shortage.map_or(u32::MAX, |shortage| shortage.leases_max)
     }
@@ -168,7 +174,7 @@ impl FleetAgent {
         let scaled_window = (self.window * parallel_count).div_ceil(cpus);
         // Leases that wait for a software build count against the maximum. Otherwise an agent could collect any number
         // of leases by claiming to be building.
-        let window_max = self.window_max().saturating_sub(self.set_aside_count);
+        let window_max = self.window_max().saturating_sub(self.parked_count);
         scaled_window.min(window_max).saturating_sub(self.prefetched)
     }
 
@@ -178,13 +184,15 @@ impl FleetAgent {
         Resources { gpu_permille, ..self.capacity.minus(self.reserved) }
     }
 
-    /// Returns whether enough of the agent's GPUs is free in total, but in parts that one shard cannot combine.
+    /// Returns whether the agent has enough free GPU capacity for a shard in total, but spread over its GPUs in a way
+    /// that one shard cannot use.
     pub(crate) fn has_fragmented_gpus(&self, demand: &Demand) -> bool {
         let needed = demand.resources().gpu_permille;
         self.free().gpu_permille < needed && needed <= self.capacity.minus(self.reserved).gpu_permille
     }
 
-    /// Returns whether the agent has room for a shard that is already running there, on these GPUs.
+    /// Returns whether the agent has the free resources to get back the lease of a shard that is still running there,
+    /// on the GPUs `gpus`.
     pub(crate) fn can_take_back(&self, demand: &Demand, gpus: GpuSet) -> bool {
         let needed = self.reservation_for(demand);
         self.capacity.covers(self.reserved.plus(needed))
@@ -223,17 +231,18 @@ impl FleetAgent {
         room.min(self.leases_left(is_for_tasks)).min(self.leases_left_in_shortage())
     }
 
-    /// Returns whether a shard could start without waiting for one that has a reservation.
+    /// Returns whether the agent's unreserved resources are enough for a shard. The shard might still have to wait for
+    /// prefetched shards, which reserve nothing.
     pub(crate) fn has_free_resources_for(&self, demand: &Demand) -> bool {
         self.free().covers(demand.resources())
     }
 
-    /// Returns whether a shard could start without waiting for any other.
+    /// Returns whether a shard could start on this agent at once, without waiting for any running or prefetched shard.
     pub(crate) fn is_idle_for(&self, demand: &Demand) -> bool {
         self.idle_count_for(demand) > 0
     }
 
-    /// Returns how many more such shards the agent could start at once.
+    /// Returns how many more shards with this demand the agent could start at once.
     pub(crate) fn idle_count_for(&self, demand: &Demand) -> u32 {
         self.free().count_of(demand.resources()).saturating_sub(self.prefetched)
     }
@@ -324,15 +333,16 @@ impl FleetAgent {
         self.reserved = self.reserved.plus(per_lease.times(count));
     }
 
-    /// Lets `count` prefetched leases reserve `each` from now on.
+    /// Converts `count` prefetched leases, which have reserved nothing, into leases that each reserve the resources
+    /// `each`.
     pub(super) fn reserve(&mut self, count: u64, each: Resources) {
         self.prefetched -= count as u32;
         self.reserved = self.reserved.plus(each.times(count));
     }
 
-    /// Frees the CPU of a lease that the agent keeps.
-    pub(super) fn set_aside(&mut self, reserved: Resources, gpus: GpuSet, freed_by: EventIndex) {
-        self.set_aside_count += 1;
+    /// Frees the resources of a lease that the agent keeps while it builds the job's software.
+    pub(super) fn park(&mut self, reserved: Resources, gpus: GpuSet, freed_by: EventIndex) {
+        self.parked_count += 1;
         if reserved == Resources::NONE {
             self.prefetched -= 1;
         }
@@ -344,11 +354,11 @@ impl FleetAgent {
     /// Frees what some ended leases have held. `freed_by` is the event that counts as the cause of the agent's next
     /// assignment.
     pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
-        let Released { count, prefetched_count, set_aside_count, reserved, are_tasks, .. } = *released;
+        let Released { count, prefetched_count, parked_count, reserved, are_tasks, .. } = *released;
         self.leases -= count as u32;
         self.task_leases -= if are_tasks { count as u32 } else { 0 };
         self.prefetched -= prefetched_count as u32;
-        self.set_aside_count -= set_aside_count as u32;
+        self.parked_count -= parked_count as u32;
         self.reserved = self.reserved.minus(reserved);
         for (gpus, reservation) in released.gpus.iter() {
             self.gpu_load.remove(*gpus, *reservation);
@@ -380,7 +390,8 @@ impl FleetAgent {
         self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
     }
 
-    /// Returns the targets for the agent's window. The arguments are those of [`Self::record_success`].
+    /// Returns the thresholds at which the agent's prefetch window grows and shrinks, and the window's minimum size.
+    /// The arguments are those of [`Self::record_success`].
     fn window_targets(&self, accepted_in_batch: u64, task_time: Option<DurationMs>) -> WindowTargets {
         // An agent that has delivered more than half of its window in one event batch computes faster than the hub
         // commits. Its results queue up regardless, so it is allowed a longer turnaround and a larger window.
@@ -407,8 +418,8 @@ impl FleetAgent {
         WindowTargets { grow_below_ms, shrink_above_ms, window_min: window_min.min(self.window_max().into()) as u32 }
     }
 
-    /// Grows or shrinks the window by one step. The targets are multiplied by 16 to match the unit of the turnaround,
-    /// and `Fleet::update` caps the window afterwards.
+    /// Grows or shrinks the agent's prefetch window by one step. The thresholds are multiplied by 16 to match the unit
+    /// of `turnaround_16ms`, and `Fleet::update` caps the window afterwards.
     fn adapt_window(&mut self, WindowTargets { grow_below_ms, shrink_above_ms, window_min }: WindowTargets) {
         if self.link.delay_ms() > 0 && self.window < window_min {
             // Jump straight to the minimum window, because doubling up to it would take several round trips.
@@ -428,7 +439,8 @@ impl FleetAgent {
         self.reliability_permille -= self.reliability_permille / 8;
     }
 
-    /// Adds a measurement to the moving mean of the agent's slowdown, with a weight of a quarter.
+    /// Adds a measurement of the agent's run time, as a percentage of that of similar agents, to its moving mean. The
+    /// new measurement has a weight of a quarter.
     pub(super) fn record_slowdown(&mut self, percent: u32) {
         let sample = percent.clamp(1, SLOWDOWN_PERCENT_MAX);
         self.slowdown_percent =

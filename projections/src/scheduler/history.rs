@@ -20,39 +20,41 @@ pub(crate) const AVOID_COUNT_MAX: usize = 4;
 /// The first backoff of a shard. Each further one is twice as long.
 const BACKOFF_MS: u64 = 250;
 const BACKOFF_MS_MAX: u64 = 30_000;
-/// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that
-/// happens.
+/// If an attempt has run at least this long before saving a checkpoint, the task's count of preemptions is reset to 0.
+/// The task's time limit bounds how often that can happen.
 const PROGRESS_MIN: DurationMs = DurationMs(60_000);
-/// A task runs alone once this many agents in a row have vanished with it, so that its neighbours do not share its
-/// fate.
+/// Once this many agents in a row have disconnected without notice while running a task, the task gets an agent to
+/// itself. If it is crashing its machines, it then takes no other tasks down with it.
 const VANISHED_SUSPECT_MIN: u16 = 7;
-/// A task is abandoned once this many agents in a row have vanished with it.
+/// A task fails for good once this many agents in a row have disconnected without notice while running it.
 const VANISHED_MAX: u16 = 10;
-/// After this many attempts have ended in a shortage, a shard gets an agent to itself. It therefore never reaches its
-/// limit because of other shards.
+/// After this many of a shard's attempts have ended because the agent ran short of a shared resource, such as disk
+/// space, the shard gets an agent to itself. So other shards cannot cause it to reach its limit on such attempts.
 const SHARED_SHORTAGES_MAX: u16 = 8;
 
 /// The summary of a shard's ended attempts. The attempts themselves are kept on disk.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct History {
-    /// The highest number of a lease that has ended or is speculative, or 0 if there is none.
+    /// The highest attempt number among the shard's ended and speculative attempts, or 0 if there are none.
     pub last_attempt: AttemptNumber,
     /// The number of ended attempts that count against each limit, in the order of [`AttemptLimit::ALL`].
     counts: [u16; AttemptLimit::ALL.len()],
-    /// The number of leases that users do not see as attempts.
+    /// The number of the shard's leases that were taken back before they started. Users do not see those as attempts.
     unstarted_count: AttemptNumber,
     backoff_count: u8,
-    /// What further attempts reserve, if the shard has needed more than its stage's demand.
+    /// The resources that further attempts reserve, if the shard has needed more memory or disk space than it first
+    /// asked for.
     pub(crate) raised: Option<Resources>,
     pub(crate) checkpoint: Option<SavedState>,
-    /// The agents whose checkpoints have led up to that one.
+    /// The agents that have saved the task's current checkpoint, or an earlier checkpoint from which it was computed.
     #[serde(default)]
     pub(crate) saved_by: Vec<AgentId>,
-    /// How much of a task's time limit its checkpoints have used since the program last failed.
+    /// How much of a task's time limit has been used by attempts that saved checkpoints, since the program last failed.
     pub(crate) used_time: DurationMs,
     /// The resource usage of the attempts that led up to the checkpoint.
     pub saved_usage: TaskUsage,
-    /// How long a task's next agent has to stay, because the task has outlasted others without saving a checkpoint.
+    /// The minimum remaining lifetime of a task's next agent. It is raised when an agent reaches the end of its
+    /// lifetime before the task has finished or saved a checkpoint.
     pub stay_min: DurationMs,
     /// The agent that has built the job's software for this task, or to which the task is moving.
     pub(crate) preferred_agent: Option<AgentId>,
@@ -62,7 +64,8 @@ pub struct History {
     has_seen_crash: bool,
     #[serde(rename = "setbacks")]
     pub failed_attempts: FailedAttempts,
-    /// Whether the shard has reached [`SHARED_SHORTAGES_MAX`].
+    /// Whether at least [`SHARED_SHORTAGES_MAX`] of the shard's attempts have ended because their agent ran short of a
+    /// resource. The shard then gets an agent to itself.
     #[serde(default)]
     is_often_short: bool,
 }
@@ -78,7 +81,8 @@ pub struct FailedAttempts {
     pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
     /// The number of attempts that ran out of time. Each one doubles the timeout of the next.
     pub overruns: u32,
-    /// The number of agents in a row that have vanished with a task unannounced, and have not returned with it.
+    /// The number of agents in a row that have disconnected without notice while running the task. It is reset if one
+    /// of them reconnects and still has the task.
     #[serde(default)]
     pub(crate) vanished_count: u16,
 }
@@ -127,7 +131,8 @@ impl History {
         limit.fixed_count().is_some_and(|max| self.count(limit) >= max)
     }
 
-    /// Returns the number under which users see a lease that is live or has just ended.
+    /// Converts the attempt number of a lease that is live or has just ended to the number that users see, which does
+    /// not count leases that never started.
     pub fn attempt_number(&self, lease_attempt: AttemptNumber) -> AttemptNumber {
         lease_attempt.saturating_sub(self.unstarted_count)
     }
@@ -229,7 +234,8 @@ impl FailedAttempts {
         !self.crashed.is_empty() || self.vanished_count >= VANISHED_SUSPECT_MIN
     }
 
-    /// Returns whether too many agents have vanished with a task for that to be chance.
+    /// Returns whether so many agents in a row have disconnected without notice while running a task that the task is
+    /// the likely cause.
     pub(crate) fn have_too_many_vanished(&self) -> bool {
         self.vanished_count >= VANISHED_MAX
     }

@@ -65,7 +65,7 @@ pub struct Grant {
     pub role: Role,
     /// Whether the job's shards are tasks.
     pub(super) are_tasks: bool,
-    /// The number of leases that the agent held right after the assignment.
+    /// The total number of leases, of any job, that the agent held right after this assignment.
     #[serde(rename = "held")]
     pub leased_count: u32,
     /// What each lease reserves on the agent. Nothing if the shards were prefetched, unless they are tasks that
@@ -75,24 +75,28 @@ pub struct Grant {
     pub gpus: GpuSet,
     /// The expected time from assignment to result.
     pub expected: DurationMs,
-    /// When the shards should have ended: by their time limit at the assignment or, without one, as expected.
+    /// When the shards are expected to have ended. This follows from their time limit at the time of the assignment or,
+    /// if they have none, from their expected run time.
     #[serde(default)]
     pub planned_end: Elapsed,
-    /// The end of the current term or, while the agent is disconnected, of the grace period.
+    /// When the leases run out unless they are renewed. While the agent is disconnected, this is the end of its grace
+    /// period.
     pub deadline: Deadline,
-    /// When the leases become due for renewal: the middle of the current term.
+    /// When the leases become due for renewal, which is halfway through the current lease term.
     pub(super) renew_at: Deadline,
     /// The end of the attempt's timeout, beyond which the leases are not renewed.
     pub limit: Deadline,
-    /// The event that withdrew the consent to these tasks, which are about to be revoked.
+    /// The event that withdrew the agent's permission to run these tasks, if any. Their leases are then about to be
+    /// revoked.
     pub withdrawn: Option<EventIndex>,
     pub shards: Runs,
     /// The shards that wait for a build, and to which `reserved` and `gpus` no longer apply.
-    pub set_aside: Runs,
+    #[serde(rename = "set_aside")]
+    pub parked: Runs,
 }
 
 impl Grant {
-    /// Returns what the record of an attempt keeps of its grant.
+    /// Returns how the attempts under these leases began: the assigning event, its time, and the role of the attempts.
     pub fn start(&self) -> AttemptStart {
         AttemptStart { index: self.assigned, at: self.assigned_at.at, role: self.role }
     }
@@ -102,9 +106,10 @@ impl Grant {
         now.since(self.assigned_at.elapsed)
     }
 
-    /// Returns the number of leases that are not set aside.
+    /// Returns the number of these leases, not counting those that have given up their reservation to wait for a
+    /// software build.
     pub fn active_count(&self) -> u64 {
-        self.shards.count() - self.set_aside.count()
+        self.shards.count() - self.parked.count()
     }
 
     /// Returns the ID of each lease.
@@ -118,16 +123,19 @@ impl Grant {
 pub(super) struct Released {
     pub count: u64,
     pub prefetched_count: u64,
-    pub set_aside_count: u64,
-    /// The total reservation of the released leases, and of the builds that they stood for.
+    pub parked_count: u64,
+    /// The total resources that the released leases had reserved, including the memory of any software builds that were
+    /// billed to them.
     pub reserved: Resources,
     /// The GPUs and the reservation of each lease that had GPUs.
     pub gpus: Vec<(GpuSet, Resources)>,
     pub is_work: bool,
     pub are_tasks: bool,
-    /// When the last affected grant was made, and how many leases were competing for the agent's CPUs then.
+    /// For the last assignment that had any of the released leases: when it was made, and how many leases were
+    /// competing for the agent's CPUs then.
     pub grant: (Elapsed, u32),
-    /// The assignment time and the number of competing leases of the last grant that has no leases left.
+    /// Like `grant`, but for the last assignment whose leases have now all ended, or `None` if there is no such
+    /// assignment.
     pub finished_grant: Option<(Elapsed, u32)>,
 }
 
@@ -152,7 +160,8 @@ impl Leases {
         self.grants.get(&agent).map_or(&[], |grants| grants.as_slice())
     }
 
-    /// Returns the grant under which an agent holds a lease.
+    /// Returns the grant (the leases from one assignment) that includes `lease`, or `None` if the agent does not hold
+    /// that lease.
     pub fn find(&self, agent: AgentId, lease: LeaseId) -> Option<&Grant> {
         let holds = |grant: &&Grant| {
             (grant.job, grant.attempt) == (lease.job, lease.attempt) && grant.shards.contains(lease.shard)
@@ -175,7 +184,8 @@ impl Leases {
         self.grants.iter().flat_map(|(agent, grants)| grants.iter().map(|grant| (*agent, grant)))
     }
 
-    /// Returns what is left of the grant that a `shard.assigned` event created.
+    /// Returns the leases that an agent still holds from the `shard.assigned` event at index `assigned`, or `None` if
+    /// all of them have ended.
     pub(crate) fn granted(&self, agent: AgentId, assigned: EventIndex) -> Option<&Grant> {
         let grants = self.of(agent);
         grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok().map(|index| &grants[index])
@@ -206,7 +216,8 @@ impl Leases {
         self.grants.remove(&agent);
     }
 
-    /// Returns a grant for a change that leaves its deadline as it is.
+    /// Returns the leases that an agent still holds from the event `assigned`, for modification. The caller must not
+    /// change their deadline, which is indexed: use `retime` for that.
     pub(super) fn granted_mut(&mut self, agent: AgentId, assigned: EventIndex) -> Option<&mut Grant> {
         let grants = Arc::make_mut(self.grants.get_mut(&agent)?);
         let index = grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok()?;
@@ -219,7 +230,8 @@ impl Leases {
         }
     }
 
-    /// Adds to the timeout of a grant, which is due for renewal from `now` on.
+    /// Extends by `extra` the timeout of the leases that an agent holds from the event `assigned`, and allows them to
+    /// be renewed from `now` on.
     pub(super) fn add_to_limit(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
         let grants = Arc::make_mut(self.grants.get_or_default(agent));
         if let Some(grant) = grants.iter_mut().find(|grant| grant.assigned == assigned && grant.withdrawn.is_none()) {
@@ -230,7 +242,8 @@ impl Leases {
         }
     }
 
-    /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
+    /// Calls `change` on each of an agent's grants (the leases from one assignment), and updates the index of deadlines
+    /// to match.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let Some(grants) = self.grants.get_mut(&agent).filter(|grants| !grants.is_empty()) else { return };
         for grant in Arc::make_mut(grants) {
@@ -242,9 +255,9 @@ impl Leases {
     }
 
     /// Ends an agent's leases of `shards` in one attempt. For each affected grant, it calls `on_change` with what is
-    /// left of the grant, the number of its leases that ended, and how many of those were set aside.
+    /// left of the grant, the number of its leases that ended, and how many of those were parked.
     ///
-    /// A lease is *set aside* if it has given up its reservation while its agent builds the job's software. A grant
+    /// A lease is *parked* if it has given up its reservation while its agent builds the job's software. A grant
     /// that has no leases left is removed.
     pub(super) fn end(
         &mut self,
@@ -263,8 +276,8 @@ impl Leases {
                 && let ended_count @ 1.. = grant.shards.subtract(shards)
             {
                 remaining_count -= ended_count;
-                let set_aside_count = if grant.set_aside.is_empty() { 0 } else { grant.set_aside.subtract(shards) };
-                on_change(grant, ended_count, set_aside_count);
+                let parked_count = if grant.parked.is_empty() { 0 } else { grant.parked.subtract(shards) };
+                on_change(grant, ended_count, parked_count);
                 if grant.shards.is_empty() {
                     self.by_job.remove(&(grant.job, grant.assigned));
                     self.by_deadline.remove(&(grant.deadline, grant.assigned));

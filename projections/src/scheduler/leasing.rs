@@ -6,7 +6,7 @@
 //!
 //! * A *task* is a shard that runs the client's own program. Short tasks can share one lease, as a *batch*.
 //! * A *prefetched* shard is short, reserves nothing, and waits in its agent's queue.
-//! * A lease is *set aside* if it has given up its reservation while its agent builds the job's software.
+//! * A lease is *parked* if it has given up its reservation while its agent builds the job's software.
 //! * An *untouched* shard has had no attempt. Once a job has none left, its grants are *watched*: each gets a time from
 //!   which it counts as a *straggler*.
 //! * A straggler's shards get *speculative* attempts on other agents. That starts a *race*, which the first result
@@ -33,13 +33,14 @@ use forge_event::{
     Role, Run, Runs, ShardAssigned, ShardIndex, ShardRequeued,
 };
 
-/// When an attempt counts as a straggler, as `(factor, min_ms)`: once it has taken `factor` times the job's median
-/// turnaround time, and at least `min_ms`.
+/// When an attempt counts as unusually slow (a straggler), as `(factor, min_ms)`: once it has taken `factor` times its
+/// job's median time from assignment to accepted result, and at least `min_ms`.
 const STRAGGLER_AFTER: (u64, u64) = (2, 1_000);
 /// When an attempt counts as a straggler while its job has too few results for a reliable median, as
 /// `(factor, min_ms)`: once it has taken `factor` times its estimated time, and at least `min_ms`.
 const EARLY_STRAGGLER_AFTER: (u64, u64) = (4, 5_000);
-/// The number of results that a job needs before its median turnaround time is reliable.
+/// The number of results that a job needs before its median time from assignment to accepted result is used to detect
+/// slow attempts.
 const MEDIAN_RESULTS_MIN: u64 = 8;
 
 /// Leases of one agent, job and attempt that ended together.
@@ -64,7 +65,7 @@ impl LeaseEnd<'_> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acceptance {
     pub now: Now,
-    /// Whether the agent's speed may serve as the reference for its class.
+    /// Whether the agent's run times may be used to estimate the speed of all agents with the same CPU class.
     pub is_reference: bool,
 }
 
@@ -147,7 +148,7 @@ impl Scheduler {
             limit: cluster.deadline(now.at.after(terms.timeout)),
             withdrawn: None,
             shards: e.shards.clone(),
-            set_aside: Runs::default(),
+            parked: Runs::default(),
         };
         // These tasks count towards the limit on how many may be starting at once.
         if are_tasks {
@@ -170,8 +171,8 @@ impl Scheduler {
         is_first_attempt
     }
 
-    /// Returns the number under which users see a lease. A spot check ignores its shard's history, which a recall can
-    /// replace while it runs.
+    /// Returns the attempt number that users see for a lease. For a spot check, that is the lease's own number, because
+    /// the shard's history can be reset while the check runs.
     pub(crate) fn attempt_number(&self, lease: LeaseId, role: Role) -> AttemptNumber {
         if role.is_work() { self.history(lease.job, lease.shard).attempt_number(lease.attempt) } else { lease.attempt }
     }
@@ -206,15 +207,16 @@ impl Scheduler {
         }
     }
 
-    /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
+    /// Returns how long a task that was sent to its agent ahead of time may wait in that agent's queue. Returns `None`
+    /// if the task has reserved resources instead, or if the agent does not hold the lease.
     pub fn prefetch_timeout(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
         let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
         if is_prefetched { Some(job.task_times().prefetch_timeout(self.fleet[agent].link)) } else { None }
     }
 
-    /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
-    /// assigned to wait behind them. This can exceed the agent's capacity, until it hands back those that have not
-    /// started.
+    /// Reserves resources for the tasks that were sent to an agent ahead of time, because some have turned out to be
+    /// long. No further work is then queued behind them. The reservations can exceed the agent's capacity until the
+    /// agent hands back the tasks that have not started.
     pub(crate) fn reserve_prefetched_tasks(&mut self, agent: AgentId, jobs: &Jobs) {
         // Reserve the resources on the agent first, and then record them in the grants, whose end frees them again.
         let mut reservations = BTreeMap::new();
@@ -231,8 +233,8 @@ impl Scheduler {
         }
     }
 
-    /// Adds the speculative attempts of `e` to the races for their shards, and returns the event that assigned the
-    /// straggling grant.
+    /// Records the speculative attempts of `e` as competing with the running attempts at their shards. Returns the
+    /// event that assigned the slow attempts.
     fn start_races(&mut self, e: &ShardAssigned, job: &Job) -> EventIndex {
         // `holder` is the agent that is straggling.
         let (holder, grant) =
@@ -251,8 +253,8 @@ impl Scheduler {
         grant.assigned
     }
 
-    /// Returns the agent and the grant of the newest attempt at a shard. Outside a race, it finds only grants that have
-    /// been watched for straggling.
+    /// Returns the agent that has the newest attempt at a shard, and the grant (the leases from one assignment) with
+    /// that attempt. If the shard has only one attempt, it is found only if its grant is being watched for slowness.
     fn newest_grant(&self, job: JobId, shard: ShardIndex) -> Option<(AgentId, &Grant)> {
         if let Some(&(agent, attempt)) = self.work(job)?.race(shard).and_then(|race| race.running.last()) {
             return Some((agent, self.leases.find(agent, LeaseId { job, shard, attempt })?));
@@ -262,8 +264,9 @@ impl Scheduler {
         live.find(|(_, grant)| grant.shards.contains(shard))
     }
 
-    /// Sets the times at which a job's grants become stragglers, once it has no untouched shards left. With
-    /// `only_agent`, it does so just for that agent's newest grant.
+    /// Once all of a job's shards have been assigned, sets the time from which each of its running attempts counts as
+    /// unusually slow, and may get a speculative attempt. With `only_agent`, it does so just for that agent's newest
+    /// assignment.
     pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only_agent: Option<AgentId>, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         if !job.allows_speculation || work.is_paused || work.untouched().shard_count() > 0 {
@@ -283,7 +286,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the time from which a grant counts as a straggler, so that other agents get its shards as well.
+    /// Returns the time from which the leases of one assignment (a grant) count as unusually slow, so that their shards
+    /// are given to other agents as well.
     ///
     /// That is a multiple of the grant's expected duration, counted from its assignment.
     fn straggler_time(&self, job: &Job, agent: AgentId, grant: &Grant) -> Elapsed {
@@ -322,11 +326,11 @@ impl Scheduler {
     /// Returns the totals of what the leases have held. The caller has to free that on the agent, with `free`.
     fn release(&mut self, end: LeaseEnd<'_>, mut granted_by: impl FnMut(EventIndex)) -> Released {
         let mut released = Released::default();
-        self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count, set_aside| {
-            // `count` leases of this grant have ended. `set_aside` of them had given up their reservations already.
-            let active_count = count - set_aside;
+        self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count, parked| {
+            // `count` leases of this grant have ended. `parked` of them had given up their reservations already.
+            let active_count = count - parked;
             released.count += count;
-            released.set_aside_count += set_aside;
+            released.parked_count += parked;
             let is_prefetched = grant.reserved == Resources::NONE;
             if is_prefetched {
                 released.prefetched_count += active_count;
@@ -373,7 +377,8 @@ impl Scheduler {
         });
     }
 
-    /// Marks shards with an accepted result as done, and notes the attempts that have thereby lost a race.
+    /// Marks shards with an accepted result as done, and records that any other running attempts at those shards have
+    /// to be revoked.
     ///
     /// `accepted` is the index of the event `e`.
     fn complete_shards(&mut self, e: &ResultAccepted, job: &Job, are_tasks: bool, accepted: EventIndex) {
@@ -395,7 +400,8 @@ impl Scheduler {
         }
     }
 
-    /// Ends the leases of accepted results, and notes who lost a race to them. Returns their turnaround in ms.
+    /// Ends the leases of accepted results, and records that competing attempts at their shards have to be revoked.
+    /// Returns the time from assignment to acceptance, in ms.
     ///
     /// `received` is the event that delivered the results. This also updates the timing profile and the agent's
     /// statistics, which determine how many shards the agent may prefetch.
@@ -440,8 +446,8 @@ impl Scheduler {
         turnaround_ms
     }
 
-    /// Ends attempts that lost a race, and passes the winners' events to `record_cause`. Their duration is only a lower
-    /// bound on the time that the agent needs.
+    /// Ends attempts at shards for which another agent's result was accepted first, and passes the events that accepted
+    /// those results to `record_cause`. The attempts' duration is only a lower bound on the time that this agent needs.
     pub(crate) fn end_lost_race(
         &mut self,
         end: LeaseEnd<'_>,
@@ -461,7 +467,8 @@ impl Scheduler {
         let percent =
             sample.and_then(|sample| Some(sample.percent_of(self.timing.get(&self.profile_key(job, end.agent))?)));
         self.free(end, &released, |agent| {
-            // A lower bound is news only if it is slower than both the agent's own mean and its class (100%).
+            // A lower bound says something new only if it is slower than both the agent's own mean and its class
+            // (100%).
             if let Some(percent) = percent
                 && percent > agent.slowdown_percent.max(100)
             {

@@ -7,7 +7,7 @@
 use super::FleetAgent;
 use forge_event::{DurationMs, Elapsed};
 
-/// The hub's idea of when an agent leaves can be this much later than the agent's own.
+/// How much later than the agent's own estimate the hub's estimate of an agent's shutdown time can be.
 const LATENESS_MAX: DurationMs = DurationMs(1_000);
 /// An attempt that ran for this percentage of an agent's lifetime counts as having had the whole lifetime.
 const WHOLE_PERCENT: u64 = 95;
@@ -15,7 +15,8 @@ const WHOLE_PERCENT: u64 = 95;
 const LONGER_PERCENT: u64 = 125;
 
 impl FleetAgent {
-    /// Returns whether the agent takes work for at least `time` from `now` on.
+    /// Returns whether the agent will stay up for at least `time` from `now` on. An agent without a time limit always
+    /// will.
     pub fn stays_for(&self, time: DurationMs, now: Elapsed) -> bool {
         self.leaves_at.is_none_or(|at| time <= at.since(now))
     }
@@ -30,8 +31,8 @@ impl FleetAgent {
         self.leaves_at = time_left.map(|left| now.after(left));
     }
 
-    /// Returns how long the next agent has to stay, if this one's time limit has cut off an attempt that began at
-    /// `start`.
+    /// If this agent's time limit has cut off an attempt that began at `start`, returns the minimum remaining lifetime
+    /// that the task's next agent must have.
     ///
     /// That is twice as long as the attempt could run, but at most 95% of this agent's lifetime. If the attempt already
     /// had that much, only a longer-lived agent will do. Returns `None` if the time limit did not end the attempt.

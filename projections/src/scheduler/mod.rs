@@ -118,7 +118,8 @@ use serde::{Deserialize, Serialize};
 use speculation::Speculation;
 use timing::TimingProfiles;
 
-/// Why a job is out of the queue, whatever the agents could take. It keeps its leases.
+/// Why a job starts no shards even if agents are free. `Starved` means that it is out of credits. The job keeps its
+/// existing leases.
 pub(crate) enum Stop {
     Paused,
     Starved,
@@ -158,7 +159,8 @@ pub struct Scheduler {
     finished: CowSet<JobId>,
     #[serde(rename = "workers")]
     fleet: Fleet,
-    /// The agents that have a [`Shortage`], by its end.
+    /// The agents whose leases are capped because they have run short of a resource, ordered by when that cap is
+    /// lifted.
     #[serde(default)]
     shortages: CowSet<((Elapsed, JobId), AgentId)>,
     speculation: Speculation,
@@ -180,12 +182,12 @@ pub struct Scheduler {
 impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, fleet, shortages, speculation, locality, timing, track_records, attempts, starts, preemptions; search_limit } except pending_work);
 
 impl Scheduler {
-    /// Returns the work of an unfinished, admitted job.
+    /// Returns the states of a job's shards, or `None` unless the job is admitted and unfinished.
     pub fn work(&self, id: JobId) -> Option<&JobWork> {
         self.work.get(&id)
     }
 
-    /// Returns the work of all unfinished, admitted jobs, oldest first.
+    /// Returns each admitted, unfinished job with the states of its shards, oldest job first.
     pub fn all_work(&self) -> impl Iterator<Item = (JobId, &JobWork)> {
         self.work.iter().map(|(id, work)| (*id, work))
     }
@@ -195,8 +197,11 @@ impl Scheduler {
         &self.leases
     }
 
-    /// Returns what an agent's leases are using: each grant, the size of its shards, and how many of them can be
-    /// running. Short shards reserve nothing, so the oldest of them count as one CPU each, as far as CPUs are free.
+    /// Returns the resources that an agent's leases are using. Each item is a grant (the leases from one assignment),
+    /// the resources of each of its shards, and how many of those shards can be running.
+    ///
+    /// Short shards reserve nothing, so the oldest of them count as one CPU each, as far as the agent has unreserved
+    /// CPUs.
     pub(crate) fn in_use(&self, agent: AgentId) -> impl Iterator<Item = (&Grant, Resources, u64)> {
         let record = &self.fleet[agent];
         let mut unreserved_cpus = u64::from(record.capacity.cpus.saturating_sub(record.reserved.cpus));
@@ -230,8 +235,8 @@ impl Scheduler {
         self.timing.iter()
     }
 
-    /// Returns the size of the table of requirement classes, which is bounded by the number of requirement classes
-    /// waiting at one time.
+    /// Returns the size of the table of requirement classes, which are the distinct sets of requirements that waiting
+    /// shards have. It is bounded by the largest number of such sets that have been waiting at one time.
     pub fn requirement_class_count(&self) -> u32 {
         self.queue.requirement_classes().len()
     }
@@ -255,7 +260,8 @@ impl Scheduler {
         &mut self.track_records
     }
 
-    /// Returns the failures in a job that do not count until there is a verdict on them.
+    /// Returns the failed attempts at a job's tasks that are not final yet, because a rerun on another agent may still
+    /// show that the machine was at fault.
     pub fn provisional_failures(&self, job: JobId) -> impl Iterator<Item = &Arc<EndedAttempt>> {
         let reports = self.track_records.watched_in(job).flat_map(move |agent| {
             let tasks = self.track_records.unsettled(job, agent).iter();
@@ -286,7 +292,7 @@ impl Scheduler {
         &self.speculation
     }
 
-    /// Returns a job that has tasks to requeue after their results.
+    /// Returns a job with tasks that have to be requeued because their accepted results call for another run.
     pub(crate) fn first_rerunning_job(&self) -> Option<JobId> {
         self.rerunning.first().copied()
     }
@@ -364,7 +370,8 @@ impl Scheduler {
         self.list_entries(id, job, Activity::Continuous);
     }
 
-    /// Gives a job new work. The job gains no advantage from having been idle.
+    /// Adds new work to a job through `change`, and updates the queue. The job gains no fair-share advantage from
+    /// having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, now: Elapsed, change: impl FnOnce(&mut JobWork)) {
         let work = self.work.get_mut(&id).expect("the job is unfinished and admitted");
         if work.untouched().shard_count() == 0 {
@@ -460,8 +467,10 @@ impl Scheduler {
         self.update(id, job, |work| work.finish(job, shards));
     }
 
-    /// Copies a job's priority to the queue, and takes the job out of the queue or puts it back if it has gained or
-    /// lost a [`Stop`]. Here, `is_paused` covers every kind of stop, and a job is *starved* if it is out of credits.
+    /// Updates the queue after a job has changed: copies the job's priority, removes the job if a reason for stopping
+    /// it ([`Stop`]) applies, and puts it back once none does.
+    ///
+    /// Here, `is_paused` covers every such reason, and a job is *starved* if it is out of credits.
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         self.queue.set_priority(id, job.submitted.priority);
@@ -490,7 +499,8 @@ impl Scheduler {
         }
     }
 
-    /// Stops or resumes giving new shards to a project, for its quota of running shards.
+    /// Stops giving first attempts to a project that has reached its quota of running shards, or resumes if
+    /// `is_throttled` is false.
     pub(crate) fn set_throttled(&mut self, project: ProjectId, is_throttled: bool) {
         self.queue.set_throttled(project, is_throttled);
     }

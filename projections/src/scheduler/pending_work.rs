@@ -26,7 +26,7 @@ pub(crate) struct FailureReport {
 #[derive(Clone, Debug)]
 pub(crate) struct EndedLease {
     pub agent: AgentId,
-    /// The decision that has to follow.
+    /// The `shard.requeued` decision that has to follow in the same event batch.
     pub requeue: ShardRequeued,
     pub reported: Option<FailureReport>,
     /// The event that ended the leases.
@@ -90,7 +90,7 @@ impl Scheduler {
         self.pending_work.ended_leases.front()
     }
 
-    /// Removes and returns the ended leases that called for a requeue.
+    /// Removes and returns the record of the ended leases that caused the requeue `e`.
     pub(crate) fn take_ended_lease(&mut self, e: &ShardRequeued) -> EndedLease {
         let index = self.pending_work.ended_leases.iter().position(|ended| ended.requeue == *e);
         index
@@ -98,13 +98,15 @@ impl Scheduler {
             .expect("the shards' leases ended in this batch")
     }
 
-    /// Returns the cause of this batch's last requeue, if that was of this job's shards.
+    /// Returns the event that ended the leases behind this event batch's latest requeue, or `None` unless that requeue
+    /// was of job `id`.
     pub(crate) fn last_requeue_cause(&self, id: JobId) -> Option<EventIndex> {
         let (job, cause) = self.pending_work.requeued?;
         if job == id { Some(cause) } else { None }
     }
 
-    /// Returns the attempts of unfinished jobs that have lost a race, and have yet to be revoked.
+    /// Returns the attempts of unfinished jobs that have yet to be revoked because another attempt's result was
+    /// accepted first.
     pub(crate) fn lost_races(&self) -> &VecDeque<LostRace> {
         &self.pending_work.lost_races
     }
@@ -124,7 +126,8 @@ impl Scheduler {
         &self.pending_work.crashing_tasks
     }
 
-    /// Notes that a task has enough votes for its verdict.
+    /// Records that enough agents have reported results for a task, so that this event batch can make its outcome
+    /// final.
     pub(crate) fn note_decided(&mut self, job: JobId, task: ShardIndex) {
         self.pending_work.decided_tasks.push((job, task));
     }
@@ -133,7 +136,8 @@ impl Scheduler {
         &self.pending_work.decided_tasks
     }
 
-    /// Notes an attempt whose task has fared better on another machine.
+    /// Records a failed attempt whose task has done better on another machine, so that this event batch considers
+    /// excluding the attempt's agent from the job.
     pub(crate) fn note_contradicted(&mut self, attempt: Arc<EndedAttempt>) {
         self.pending_work.contradicted.push(attempt);
     }
@@ -142,12 +146,14 @@ impl Scheduler {
         &self.pending_work.contradicted
     }
 
-    /// Keeps an attempt's log for the report of its failure, which follows.
+    /// Keeps the log output of an attempt until the report of that attempt's failure, which follows in the same event
+    /// batch.
     pub(crate) fn keep_attempt_log(&mut self, e: &AttemptLogged) {
         self.pending_work.attempt_log = Some((e.lease(), e.text.clone()));
     }
 
-    /// Takes the last attempt's log, and returns it if it belongs to this failure.
+    /// Removes the log output that `keep_attempt_log` has kept, and returns it if it belongs to an attempt that `e`
+    /// reports as failed.
     pub(crate) fn take_attempt_log(&mut self, e: &ShardReportedFailed) -> Option<String> {
         let (lease, log) = self.pending_work.attempt_log.take()?;
         if (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard) {

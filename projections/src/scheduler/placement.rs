@@ -66,20 +66,24 @@ use serde::{Deserialize, Serialize};
 const CACHING_AGENTS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
-/// Smaller uploads are not tracked. Many are packs, which would only displace the agent's inputs.
+/// An upload of at least this size is remembered as cached on its agent. Smaller ones are often bundles of tasks' small
+/// outputs, which would only displace the agent's inputs from that record.
 const TRACKED_UPLOAD_BYTES_MIN: u64 = 8 << 20;
-/// A pool's agent is chosen ahead of its rank only if its cache saves this much time.
+/// An agent that a pool has started is preferred to the best-ranked idle agent only if its cached inputs save more than
+/// this much download time. Otherwise work would be spread over the pool's machines, and none could shut down.
 const POOLED_SAVING_US_MIN: u64 = 1_000_000;
-/// The penalty for an agent whose CPUs are all in use.
+/// How much the estimated cost of giving a shard to an agent rises, in thousandths, if all of the agent's CPUs are in
+/// use.
 const LOAD_PENALTY_PERMILLE: u64 = 500;
-/// The penalty for a region that has had all of the job's shards so far. It spreads a job over regions, so that the job
-/// carries on if one is cut off.
+/// How much the estimated cost of giving a shard to an agent rises, in thousandths, if the agent's region has had all
+/// of the job's shards so far. This spreads a job over regions, so that the job carries on if one is cut off.
 const REGION_PENALTY_PERMILLE: u64 = 100;
 
-/// How the reasons begin that [`Scheduler::why_outranked`] gives.
+/// The common prefix of the explanations that [`Scheduler::why_outranked`] returns.
 pub(crate) const OUTRANKED: &str = "ranked behind a similar agent";
 
-/// What it would cost to give a shard to one agent. The module's introduction has the formula.
+/// The estimate by which agents are compared for a shard: the time until the agent would have the result, and penalties
+/// for load, region and unreliability. The module's introduction has the formula.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cost {
     /// The time until the agent has computed the shard, including its wait behind the agent's other leases.
@@ -106,14 +110,16 @@ impl Cost {
     }
 }
 
-/// The filter that has removed a candidate before costs were compared.
+/// Why a candidate agent for a shard was ruled out before costs were compared: it is kept free for work that needs its
+/// GPUs, or it belongs to a pool whose unused machines should shut down.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dropped {
     HasGpus,
     IsPooled,
 }
 
-/// What has become of one of the few agents that are compared for a shard.
+/// How one of the candidate agents for a shard fared in the comparison: it was the only one, it had its cost estimated,
+/// or it was ruled out beforehand.
 #[derive(Clone, Copy, Debug)]
 pub enum Comparison {
     /// The agent was the only candidate left, so no cost was computed.
@@ -128,7 +134,7 @@ pub(super) struct Locality {
     /// The agents that have run a shard with each shared input, or have uploaded it.
     #[serde(rename = "holders")]
     caching_agents: CowSet<(Digest, AgentId)>,
-    /// The shared inputs of each agent, with those that were used recently in the second half.
+    /// The shared inputs that each agent is assumed to have cached, in roughly the order of use, most recent last.
     cached: CowMap<AgentId, Vec<Digest>>,
     /// The number of each unfinished job's shards that went to each region.
     by_region: CowMap<(JobId, u32), u64>,
@@ -195,7 +201,7 @@ impl Locality {
 impl Scheduler {
     /// Returns the best agent for a shard of a job among those that have room and that `is_eligible`.
     ///
-    /// `observe` is told what becomes of each candidate, possibly twice.
+    /// `observe` is called with each candidate agent and how it fared in the comparison, possibly twice for one agent.
     pub(crate) fn best_agent(
         &self,
         (id, job, shard): (JobId, &Job, ShardIndex),
@@ -252,7 +258,8 @@ impl Scheduler {
         Some(best)
     }
 
-    /// Says why an eligible agent with room is not among the `candidates`: one of its class had a better rank.
+    /// Explains to a user why an eligible agent with free capacity was not among the `candidates` for a shard: an agent
+    /// with the same capabilities had a better rank.
     pub(crate) fn why_outranked(&self, id: AgentId, candidates: impl Iterator<Item = AgentId>) -> String {
         let agent = &self.fleet[id];
         let class = agent.ready.map(|(class, _)| class);
@@ -264,13 +271,13 @@ impl Scheduler {
         let [own, other] = [agent, rival].map(FleetAgent::penalties);
         let worst_part = (0..own.len()).max_by_key(|part| own[*part].saturating_sub(other[*part])).unwrap_or(0);
         let cause = if agent.is_pooled {
-            "a pool's machines are filled one at a time"
+            "a pool's machines are filled one at a time, so that unused ones can shut down"
         } else if delay > rival_delay {
-            "it had more work, or was slower"
+            "it had more work than that agent, or was slower"
         } else if penalty > rival_penalty {
-            ["it was less reliable", "it was further away", "it had a higher load"][worst_part]
+            ["more of its attempts had failed", "it had a slower network link", "it had a higher CPU load"][worst_part]
         } else {
-            "both were as good, and the other had enrolled first"
+            "both were equally suitable, and the other agent had enrolled first"
         };
         format!("{OUTRANKED}: {cause}")
     }
@@ -292,7 +299,8 @@ impl Scheduler {
         total
     }
 
-    /// Records that an agent has all that it needs for a task.
+    /// Records that an agent has a task's shared inputs and its job's software ready, which makes it a better choice
+    /// for that job's other tasks.
     pub(crate) fn record_start(&mut self, job: &Job, lease: LeaseId, agent: AgentId) {
         self.locality.record_download(job, lease.shard, agent);
         self.fleet.update(agent, |record| record.last_job = Some(lease.job));

@@ -9,26 +9,28 @@ use crate::digest::impl_root;
 use forge_event::{AgentId, DurationMs, Elapsed, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// An order to stop one attempt.
+/// The hub's order to stop a running attempt, so that another job can have its fair share of the resources.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct PreemptionOrder {
     pub agent: AgentId,
     /// The job that gets the resources.
     pub for_job: JobId,
-    /// The waiting shard of that job. Several attempts may be stopped for the same one.
+    /// The shard of `for_job` that is waiting for the resources. Several attempts may be stopped for the same shard.
     pub for_shard: ShardIndex,
     /// When the attempt should have ended, including its grace period and its final upload.
     pub due: Elapsed,
 }
 
-/// The state of preemption towards fair share.
+/// The setting and the current orders for preemption, which stops running tasks so that other users get their fair
+/// share.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Preemptions {
-    /// How long a task of someone below their share may wait, or `None` if preemption is off.
+    /// How long the task of a user who is below their fair share waits before others' tasks are stopped for it, or
+    /// `None` if preemption is off.
     pub after: Option<DurationMs>,
     /// When `after` was last set.
     pub(crate) set_at: Elapsed,
-    /// The orders for live leases.
+    /// The order for each attempt that has been told to stop, and has not ended yet.
     orders: CowMap<LeaseId, PreemptionOrder>,
 }
 
@@ -61,13 +63,13 @@ impl Scheduler {
         self.preemptions.orders.insert(lease, order);
     }
 
-    /// Returns an entry for each waiting shard whose last victim has ended in this batch: the agent, and the shard's
-    /// job.
+    /// Returns where preemption has finished making room in this event batch. There is one entry for each waiting shard
+    /// whose preempted attempts have all ended, with the agent that they ran on and the waiting shard's job.
     pub(crate) fn vacated(&self) -> &[(AgentId, JobId)] {
         &self.pending_work.vacated
     }
 
-    /// Drops the orders for leases that have ended, in whichever way.
+    /// Removes the preemption orders for leases that have ended, for whatever reason.
     pub(super) fn end_preemptions(&mut self, leases: impl Iterator<Item = LeaseId>) {
         if self.preemptions.orders.is_empty() {
             return;

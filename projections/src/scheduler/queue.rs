@@ -66,16 +66,19 @@ use core::ops::RangeInclusive;
 use forge_event::{DurationMs, JobId, ProjectId, Resources, UserId};
 use serde::{Deserialize, Serialize};
 
-/// The virtual time of one unit of work at weight 1.
+/// The scale of *virtual time*, which measures how much service a project, user or job has received. One micro-credit
+/// of work at weight 1 advances a virtual time by this much.
 const STRIDE: u128 = 1 << 32;
-/// Maximum number of sizes that a [`FreeCapacity`] tells apart. Beyond that it overstates the room, which costs only
-/// time.
+/// Maximum number of sizes that a [`FreeCapacity`] lists. Further sizes are merged into the last one, which overstates
+/// what is free. That only makes a search of the queue slower.
 const FREE_CAPACITY_SIZES_MAX: usize = 64;
 
-/// The number of a [requirement class](Demand::requirement_class).
+/// The ID of a [requirement class](Demand::requirement_class): what a shard requires of an agent, apart from the
+/// amounts of CPUs, memory and disk space.
 pub(crate) type RequirementClass = u32;
 
-/// Waiting shards of one job that have the same requirement class. Within a job, the entries are served in this order.
+/// A group of one job's waiting shards that have the same requirements: either retries, or shards that have had no
+/// attempt (`Untouched`). A job's entries are served in the sort order of this enum, so retries go first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug, Default)]
 pub(crate) enum QueueEntry {
     Retries {
@@ -118,7 +121,8 @@ impl Bound<Resources> for Smallest {
     }
 }
 
-/// The sizes that a search of the queue is interested in: anything up to one of the listed ones.
+/// The shard sizes that agents have room for. A search of the queue skips work that does not fit within any of the
+/// listed sizes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FreeCapacity(Cow<'static, [Resources]>);
 
@@ -134,7 +138,7 @@ impl FreeCapacity {
         self.0.is_empty()
     }
 
-    /// Makes room for anything up to this size.
+    /// Adds a size, so that any shard up to that size fits.
     pub fn add(&mut self, size: Resources) {
         if self.fits(size) {
             return;
@@ -161,8 +165,9 @@ pub(crate) struct QueuePosition {
     pub entry: QueueEntry,
 }
 
-/// One level of the fair-share hierarchy, in which the members `M` of each group `G` share its service. A member can be
-/// waiting with several requirement classes at once.
+/// One level of the fair-share hierarchy: the projects, or the users in each project. The members `M` of each group `G`
+/// take turns, in the order of their *virtual time*, which measures the service that they have received. A member can
+/// have waiting work of several requirement classes at once.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 struct Level<G: Ord + Copy, M: Ord + Copy> {
     /// The waiting members of each requirement class and group, by the virtual time at which they were listed. A member
@@ -172,7 +177,8 @@ struct Level<G: Ord + Copy, M: Ord + Copy> {
     /// The virtual time under which each member is listed in `waiting`.
     listed_at: CowMap<(RequirementClass, G, M), u128>,
     times: CowMap<(G, M), u128>,
-    /// The highest virtual time at which one of each group's members was served.
+    /// For each group, the highest virtual time (service received) that any member had when it was served. A member
+    /// that arrives without competitors starts from this value.
     clocks: CowMap<G, u128>,
 }
 
@@ -219,7 +225,8 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         best.map(|(_, position)| position)
     }
 
-    /// Lists a member as waiting with a requirement class, or moves its listing to its current virtual time.
+    /// Records that a project or user has waiting work of a requirement class, at its current place in fair-share
+    /// order.
     fn list(&mut self, requirement_class: RequirementClass, group: G, member: M) {
         let time = self.time(group, member);
         let key = |time| ((requirement_class, group), (time, member));
@@ -235,9 +242,9 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         }
     }
 
-    /// Raises the virtual time of a member that starts waiting, so that it gains nothing from having been idle. The
-    /// floor is `competitor_time`, that of the first competing member, or else the time at which the group was last
-    /// served.
+    /// Raises the virtual time (the service counted as received) of a project or user that starts waiting, so that it
+    /// gains nothing from having been idle. The minimum is `competitor_time`, that of the first competitor in line, or
+    /// without one the virtual time at which the group was last served.
     fn catch_up(&mut self, group: G, member: M, competitor_time: Option<u128>) {
         let floor = competitor_time.or(self.clocks.get(&group).copied()).unwrap_or(0);
         if self.time(group, member) < floor {
@@ -245,7 +252,8 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         }
     }
 
-    /// Advances a member's virtual time by `elapsed`, and the group's clock to the time at which it was served.
+    /// Charges a project or user for service by adding `elapsed` to its virtual time. The group's entry in `clocks` is
+    /// raised to the member's virtual time before the charge.
     fn charge(&mut self, group: G, member: M, elapsed: u128) {
         let time = self.times.get_or_default((group, member));
         let clock = self.clocks.get_or_default(group);
@@ -254,7 +262,8 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 }
 
-/// How far the job of a queue entry has got. Entries are listed by this, because some searches want only started jobs.
+/// Whether a queue entry has retries, further shards of a job that has started, or the first shards of a new job.
+/// Entries are indexed by this, because some searches want only jobs that have started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 enum Progress {
     Retrying,
@@ -267,7 +276,8 @@ impl Progress {
     const ALL: [Progress; 3] = [Progress::Retrying, Progress::Continuing, Progress::New];
 }
 
-/// One person's entries of one requirement class and progress.
+/// Identifies one sorted list in the queue: a user's entries in one project that have the same requirement class and
+/// the same `Progress`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 struct List {
     #[serde(rename = "shape")]
@@ -277,7 +287,8 @@ struct List {
     progress: Progress,
 }
 
-/// An entry's list, the virtual time of its job, the job, and which of its entries it is.
+/// The sort key of an entry in the queue: its list, its job's virtual time (the service received, lowest first), the
+/// job, and which of the job's entries it is.
 type Key = (List, u128, JobId, QueueEntry);
 
 /// One of a job's entries in the queue.
@@ -297,7 +308,8 @@ struct Member {
     project: ProjectId,
     owner: UserId,
     priority: u8,
-    /// The job's virtual time, which is 0 until it first has an entry.
+    /// The job's virtual time, which grows with the service that the job receives. It is 0 until the job first has
+    /// waiting shards.
     time: u128,
     #[serde(rename = "has_had_turn")]
     has_been_served: bool,
@@ -324,28 +336,30 @@ pub(crate) struct Queue {
     #[serde(rename = "shapes")]
     requirement_classes: Interner<Demand>,
     projects: Projects,
-    /// Projects at their quota of running shards. Their retries already count towards it, and so may start.
+    /// The projects that have reached their quota of running shards. Their retries may still start, because those
+    /// already count towards the quota.
     throttled: CowSet<ProjectId>,
     owners: Owners,
     jobs: CowMap<JobId, Member>,
-    /// The highest virtual time at which one of each person's jobs was served.
+    /// For each user in each project, the highest virtual time (service received) that any of their jobs had when it
+    /// was served. A job that arrives without competitors starts from this value.
     job_clocks: CowMap<(ProjectId, UserId), u128>,
-    /// The size of each entry, in the order of service.
+    /// The resources that the next shard of each queue entry needs at least. Each of the lists is in fair-share order.
     entries: CowMap<Key, Resources, Smallest>,
 }
 
 impl_root!(Queue { projects, throttled, owners, jobs, job_clocks, entries; requirement_classes });
 
-/// The entries that a series of searches has dealt with.
+/// The queue entries that earlier searches in a series have already returned, so that the next search skips them.
 #[derive(Default)]
 pub(crate) struct Passed {
     entries: BTreeSet<(JobId, QueueEntry)>,
-    /// The virtual time and the job at which the search of each person's entries goes on.
+    /// For each user in each project, where the next search of their entries resumes, as a job's virtual time and ID.
     cursors: BTreeMap<(ProjectId, UserId), (u128, JobId)>,
 }
 
 impl Passed {
-    /// Leaves an entry out of further searches, together with its owner's earlier ones.
+    /// Makes further searches skip the queue entry at `position`, and the entries of the same user that come before it.
     pub fn add(&mut self, position: QueuePosition) {
         self.entries.insert((position.job, position.entry));
         self.cursors.insert((position.project, position.owner), (position.job_time, position.job));
@@ -361,7 +375,7 @@ struct Search<'a> {
     progress: &'a [Progress],
 }
 
-/// Whether a job whose entries are being replaced has been competing for agents all along.
+/// Whether a job whose queue entries are being replaced has been competing for agents all along, or may have been idle.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Activity {
     Continuous,
@@ -398,7 +412,8 @@ impl Queue {
         self.throttled.contains(&project)
     }
 
-    /// Returns the first entry of a requirement class that fits into `free_capacity` and has not been `passed`.
+    /// Returns the position of the waiting work that is next in fair-share order, among the queue entries that have
+    /// `requirement_class`, fit into `free_capacity` and are not in `passed`.
     pub fn first(
         &self,
         requirement_class: RequirementClass,
@@ -412,14 +427,16 @@ impl Queue {
         })
     }
 
-    /// Returns the first entry that fits the search among those of a project's owners, in fair-share order.
+    /// Returns the first queue entry of a project that matches the search, taking the project's users in fair-share
+    /// order.
     fn first_of_project(&self, search: &Search<'_>, project: ProjectId) -> Option<QueuePosition> {
         self.owners.first(search.requirement_class, project, |owner_time, owner| {
             Some(QueuePosition { owner_time, ..self.first_of_owner(search, project, owner)? })
         })
     }
 
-    /// Returns the first of an owner's entries that fits the search. In a throttled project, only retries do.
+    /// Returns the first of a user's queue entries that matches the search. If the project has reached its quota of
+    /// running shards, only retries match.
     fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<QueuePosition> {
         // Carry on behind the entries of this owner that earlier searches have dealt with.
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
@@ -572,12 +589,14 @@ impl Queue {
         self.jobs.insert(job, new);
     }
 
-    /// Advances the virtual times of a new entry's project and owner to those of their competitors. After being idle,
-    /// they would otherwise be so far behind that they kept the competitors waiting. Returns the corresponding virtual
-    /// time for the entry's job. Larger entries do not count as competitors: they may fit no agent, in which case their
-    /// own virtual time is stale.
+    /// Keeps a job that has been idle from gaining an advantage when it gets a new queue entry. The queue serves the
+    /// lowest virtual time (service received) first, so this raises the virtual times of the job's project and user to
+    /// those of their first competitors. Returns the corresponding virtual time for the job itself.
     ///
-    /// The caller raises the job's own virtual time to that result.
+    /// Entries with larger shards do not count as competitors: they may fit no agent, in which case their virtual time
+    /// is stale.
+    ///
+    /// The caller raises the job's virtual time to the returned value.
     fn catch_up(
         &mut self,
         &Member { project, owner, priority, has_been_served, .. }: &Member,

@@ -56,10 +56,11 @@ mod queries;
 
 pub(crate) use queries::ShardPosition;
 
-/// How long after its backoff a shard of a built-in kind avoids the agents that have failed it.
+/// For how long a failed shard of a built-in kind is kept from the agents on which it has failed, counted from the end
+/// of its retry delay (backoff).
 const AVOID_TIME: DurationMs = DurationMs(5_000);
 
-/// Where a shard or task stands.
+/// The scheduling state of a shard or task.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum ShardState {
     /// The shard is waiting for its first attempt.
@@ -69,7 +70,7 @@ pub enum ShardState {
     /// The task shares one lease with the other short tasks in this range. The lease and the record belong to the first
     /// task.
     Batched(Run),
-    /// The shard was straggling, and has been leased to more than one agent.
+    /// The shard was unusually slow, and has been leased to more than one agent. The first result wins.
     Racing(Race),
     /// The task's result has been accepted, but calls for another run. The state lasts only until an event batch has
     /// room to requeue the task.
@@ -78,9 +79,10 @@ pub enum ShardState {
     Backoff(Wait),
     /// The shard has been requeued, and is waiting for an agent.
     Queued(Wait),
-    /// The shard has an accepted result or needs none. A task has its row.
+    /// The shard has an accepted result or needs none. For a task, the final outcome has been recorded.
     Done,
-    /// The task has a result from this agent, and waits for a verdict without running again.
+    /// The task has a result from this agent, but that result is not final until the hub has judged it. The task is not
+    /// queued to run again meanwhile.
     #[serde(rename = "Held")]
     Pending(AgentId),
 }
@@ -94,7 +96,8 @@ pub struct Race {
     pub agents: Vec<AgentId>,
 }
 
-/// An accepted result after which its task has to be requeued.
+/// An accepted result that calls for its task to run again, for example because the task has failed or has saved a
+/// checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Rerun {
     pub agent: AgentId,
@@ -138,7 +141,8 @@ pub struct JobWork {
     pub is_paused: bool,
     /// When the job left the queue, if that was for lack of credits and it has not returned.
     pub(super) starved_at: Option<Elapsed>,
-    /// Since when the job has been in the queue with untouched shards, or since when it was last resumed.
+    /// The later of two times: when the job last began to have shards waiting for their first attempt, and when it was
+    /// last resumed.
     #[serde(default)]
     pub(crate) queued_since: Elapsed,
     /// The highest attempt number of any shard.
@@ -189,7 +193,8 @@ impl JobWork {
         }
     }
 
-    /// `Leased` or `Racing` → `Racing`. Each attempt is given as its agent and its number.
+    /// Adds a speculative attempt at a shard whose attempt `straggler` is unusually slow: `Leased` or `Racing` →
+    /// `Racing`. Each attempt is given as its agent and its number.
     pub(super) fn speculate(
         &mut self,
         job: &Job,
@@ -210,9 +215,11 @@ impl JobWork {
         });
     }
 
-    /// Takes an attempt that has no result out of the shard's race, if any, and returns the newest one that remains.
+    /// Removes an attempt that has ended without a result from the competing attempts at a shard. Returns the agent and
+    /// the number of the newest attempt that is still running, or `None` if there is none.
     ///
-    /// `Racing` → `Leased` if none remains. The shard then has to be requeued, like any other whose lease has ended.
+    /// `Racing` → `Leased` if no attempt remains. The shard then has to be requeued, like any other whose lease has
+    /// ended.
     pub(super) fn drop_out(
         &mut self,
         job: &Job,
@@ -227,7 +234,8 @@ impl JobWork {
         newest
     }
 
-    /// `Racing` → `Leased`, because the attempt `winner` has a result. Returns the losers, if there was a race.
+    /// Ends the competition between attempts at a shard, because the attempt `winner` has a result: `Racing` →
+    /// `Leased`. Returns the agent and the number of each other running attempt.
     pub(super) fn end_race(
         &mut self,
         job: &Job,
@@ -249,8 +257,8 @@ impl JobWork {
         assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
     }
 
-    /// `Leased`, `Pending`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards
-    /// that are given up.
+    /// Marks tasks whose final outcome has been recorded, or shards that are given up, as done: `Leased`, `Pending`,
+    /// `Untouched`, `Queued` or `Backoff` → `Done`.
     pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
         if self.untouched.run_of(shards.first).is_some() {
             self.untouched.take(job, shards);
@@ -287,12 +295,12 @@ impl JobWork {
         }
     }
 
-    /// `Leased` → `Pending`.
+    /// Makes a task wait until the result from `agent` has been judged: `Leased` → `Pending`.
     pub(crate) fn await_verdict(&mut self, job: &Job, task: ShardIndex, agent: AgentId) {
         self.follow_result(job, task, ShardState::Pending(agent));
     }
 
-    /// `Leased` or `Pending` → `Rerunning`.
+    /// Marks a task whose accepted result calls for another run: `Leased` or `Pending` → `Rerunning`.
     pub(crate) fn rerun(&mut self, job: &Job, task: ShardIndex, rerun: Rerun) {
         self.follow_result(job, task, ShardState::Rerunning(rerun));
     }
@@ -305,7 +313,8 @@ impl JobWork {
         });
     }
 
-    /// `Leased`, `Pending`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
+    /// Queues shards again after an attempt has ended: `Leased`, `Pending` or `Rerunning` → `Queued` or `Backoff`. A
+    /// shard that is `Done` is requeued too if its result was not signed in time.
     ///
     /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended.
     pub(crate) fn requeue(&mut self, job: &Job, e: &ShardRequeued, agent: AgentId, now: Now) {
@@ -344,7 +353,7 @@ impl JobWork {
         }
     }
 
-    /// `Queued` → `Leased`. Returns the event that had requeued the shard.
+    /// Starts another attempt at a requeued shard: `Queued` → `Leased`. Returns the event that had requeued the shard.
     ///
     /// The attempt gets the next number, unless an agent that was lost has returned and gets its own attempt back. That
     /// *restored* attempt keeps its number.

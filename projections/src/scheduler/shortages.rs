@@ -1,4 +1,4 @@
-//! Agents that have run out of something that their shards share, and get fewer leases for a while.
+//! Caps the leases of an agent for a while after it has run out of a resource that its shards share.
 //!
 //! Nobody knows how much a shard will need, so the limit is found as in congestion control: it falls with each report,
 //! and is lifted after a time that grows with the work that was lost.
@@ -17,33 +17,37 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// How long a limit lasts after a shard's first lease. Each further lease doubles that, up to the maximum.
+/// The minimum time for which an agent's leases are capped after it has run short of a resource on a shard's first
+/// attempt. The time doubles with each further attempt, up to `BACKOFF_MS_MAX`.
 const BACKOFF_MS: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 600_000;
-/// A limit also lasts this many times as long as the lost attempt, so that long shards finish before it is lifted.
+/// The cap on an agent's leases after a shortage lasts at least this many times as long as the failed attempt had run,
+/// so that long shards can finish before the cap is lifted.
 const LOST_TIME_FACTOR: u64 = 4;
-/// A limit also slows down other projects, so one lost attempt never causes a longer one than this.
+/// The longest time for which one failed attempt can cap an agent's leases. It is bounded because the cap also slows
+/// down other projects.
 const DURATION_MS_MAX: u64 = 3_600_000;
-/// A shard is held back only on this many leases. With the backoff, that is about two days on one agent.
+/// Up to this attempt number, a shard that fails because its agent ran short of a resource can be retried without
+/// counting against any limit on attempts. With the delays between attempts, that is about two days on one agent.
 const HELD_BACK_ATTEMPTS_MAX: AttemptNumber = 256;
-/// Maximum number of limited agents that an explanation looks at.
+/// Maximum number of agents with capped leases that are examined to explain why a shard is waiting.
 const EXPLAINED_MAX: usize = 256;
 
-/// The limit on an agent that has reported a shortage.
+/// The temporary cap on the leases of an agent that has run short of a shared resource, such as disk space.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Shortage {
     pub code: FailureCode,
-    /// The agent's latest report.
+    /// The event in which the agent last reported the shortage.
     pub reported: EventIndex,
     /// The number of leases at which the agent gets no more. Never 0.
     pub leases_max: u32,
-    /// The limit is lifted at this time, or when this job ends.
+    /// The cap is lifted at this time, or earlier if this job, which ran into the shortage, ends.
     pub(super) until: (Elapsed, JobId),
 }
 
 impl Scheduler {
-    /// Limits an agent that reports a shortage, and returns the reason with which the failed shards are requeued. Call
-    /// it before their leases are ended.
+    /// Caps the leases of an agent that reports having run short of a resource, and returns the reason with which the
+    /// failed shards are requeued. Call this before their leases are ended.
     ///
     /// The reason is `HeldBack`, which counts against no limit on attempts, if the shards shared the agent with others
     /// and have lost little work.
@@ -83,7 +87,8 @@ impl Scheduler {
         }
     }
 
-    /// Sets or lifts an agent's limit.
+    /// Sets the temporary cap on the leases of an agent that has run short of a resource, or lifts the cap if
+    /// `shortage` is `None`.
     pub(super) fn set_shortage(&mut self, agent: AgentId, shortage: Option<Shortage>) {
         if let Some(old) = self.fleet[agent].shortage {
             self.shortages.remove(&(old.until, agent));
@@ -94,12 +99,13 @@ impl Scheduler {
         self.fleet.update(agent, |record| record.shortage = shortage);
     }
 
-    /// Returns when the next limit is lifted.
+    /// Returns the earliest time at which a cap on an agent's leases, imposed after a shortage of resources, is lifted.
     pub(crate) fn next_shortage_end(&self) -> Option<Elapsed> {
         self.shortages.first().map(|((at, _), _)| *at)
     }
 
-    /// Lifts the limits whose time is up. Like the end of a backoff, that needs no event.
+    /// Lifts the caps on agents' leases, imposed after shortages of resources, that have expired by `now`. This needs
+    /// no event.
     pub(crate) fn end_shortages(&mut self, now: Elapsed) {
         while let Some(&((at, _), agent)) = self.shortages.first()
             && at <= now
@@ -108,7 +114,8 @@ impl Scheduler {
         }
     }
 
-    /// Lifts the limits that a finished job has caused, so that it cannot slow down later ones.
+    /// Lifts the caps on agents' leases that a finished job has caused by running short of resources, so that they do
+    /// not slow down later jobs.
     pub(super) fn end_shortages_of(&mut self, id: JobId) {
         let limited = self.shortages.iter().filter(|((_, job), _)| *job == id).map(|(_, agent)| *agent);
         for agent in Vec::from_iter(limited) {
@@ -116,7 +123,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns the shortage of an agent that would otherwise have room for a shard.
+    /// Returns the cap on leases, imposed after a shortage of resources, of an agent that could otherwise start a shard
+    /// with this demand. Returns `None` if it finds no such agent.
     pub(crate) fn shortage_in_the_way(&self, demand: &Demand) -> Option<Shortage> {
         let has_room = |agent: &AgentId| {
             let record = &self.fleet[*agent];
@@ -127,7 +135,8 @@ impl Scheduler {
     }
 }
 
-/// Returns how long a limit lasts after a lease of `grant` was lost at this `age`.
+/// Returns for how long an agent's leases are capped after a lease of `grant` has failed for lack of a resource. `age`
+/// is how long that lease had lasted.
 fn duration(grant: &Grant, age: DurationMs) -> DurationMs {
     // The cap keeps the shift from overflowing.
     let doublings = grant.attempt.saturating_sub(1).min(16);

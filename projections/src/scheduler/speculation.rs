@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Speculation {
-    /// The grants of jobs that have no untouched shards, by the time at which they become stragglers.
+    /// The agent of each running assignment that may get speculative attempts, keyed by the time from which it counts
+    /// as unusually slow and by its `shard.assigned` event. Only jobs whose shards have all been assigned are listed.
     stragglers: CowMap<(Deadline, EventIndex), AgentId>,
     /// The grants in `stragglers`, indexed by job.
     watched: CowMap<(JobId, EventIndex), Deadline>,
@@ -30,7 +31,8 @@ pub(crate) struct Speculation {
 impl_root!(Speculation { stragglers, watched, runs });
 
 impl Speculation {
-    /// Returns a [sample](CowMap::sample) of the straggling grants with their agents, and whether it leaves any out.
+    /// Returns a [sample](CowMap::sample) of the assignments that are unusually slow as of `now`, each as its event and
+    /// its agent. The boolean is true if the sample leaves any out.
     pub fn stragglers(&self, now: Deadline, count: usize, random: Random) -> (Vec<(EventIndex, AgentId)>, bool) {
         let (sample, is_partial) = self.stragglers.sample(&(now, EventIndex(u64::MAX)), count, random);
         let mut grants: Vec<_> = sample.into_iter().map(|((_, assigned), agent)| (assigned, agent)).collect();
@@ -38,18 +40,20 @@ impl Speculation {
         (grants, is_partial)
     }
 
-    /// Returns the next time after `now` at which a grant becomes a straggler.
+    /// Returns the next time after `now` at which a running assignment starts to count as unusually slow.
     pub fn next_straggler(&self, now: Deadline) -> Option<Deadline> {
         self.stragglers.range_from(&(Deadline(now.0 + 1), EventIndex(0))).next().map(|((since, _), _)| *since)
     }
 
-    /// Returns the grants that contained a shard when they were watched. They may have ended since.
+    /// Returns the agent and the event of each assignment that contained a shard when it began to be watched for
+    /// slowness. Its leases may have ended since.
     pub(super) fn grants_with(&self, job: JobId, shard: ShardIndex) -> impl Iterator<Item = (AgentId, EventIndex)> {
         let runs = self.runs.before(&(job, (shard, EventIndex(u64::MAX)))).take_while(move |((of, _), _)| *of == job);
         runs.filter(move |(_, (last, _))| shard <= *last).map(|((_, (_, assigned)), (_, agent))| (*agent, *assigned))
     }
 
-    /// Sets the time at which a grant becomes a straggler.
+    /// Sets the time from which the leases of one assignment (a grant) count as unusually slow, and may get speculative
+    /// attempts.
     pub(super) fn watch(&mut self, agent: AgentId, grant: &Grant, straggles_at: Deadline) {
         self.unwatch(grant.job, grant.assigned);
         self.stragglers.insert((straggles_at, grant.assigned), agent);

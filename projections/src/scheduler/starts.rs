@@ -16,16 +16,21 @@ use crate::jobs::Job;
 use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, LeaseId, ProjectId, Runs};
 use serde::{Deserialize, Serialize};
 
-/// No further task is assigned while this many are starting.
+/// The usual limit on how many tasks may be starting at once, which means assigned but not yet reported as building or
+/// running. It keeps a busy hub from assigning tasks faster than it can serve them.
 const WINDOW: u64 = 4096;
-/// A job with fewer running tasks has twice the window, so that it does not wait behind a large one.
+/// A job with fewer running tasks than this may get tasks until twice the usual limit of starting tasks (`WINDOW`) is
+/// reached, so that it does not wait behind a large job.
 const SMALL_JOB_TASKS: usize = 64;
-/// A project may have this many tasks starting, whatever the others have.
+/// A project may always have this many tasks starting, even if other projects have used up the cluster's limit on
+/// starting tasks.
 const PROJECT_TASKS_MIN: usize = 16;
-/// A task stops counting after this long, so that long downloads and stalled agents hold up nobody.
+/// A task stops counting towards the limit on starting tasks after this long, so that long downloads and stalled agents
+/// do not hold up other tasks.
 pub const STARTING_TIME_MAX: DurationMs = DurationMs(30_000);
 
-/// The tasks that are starting.
+/// The tasks that have been assigned, but have not yet been reported as building or running. The hub limits their
+/// number.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct Starts {
     /// Keyed by the time and the event of their assignment.
@@ -49,7 +54,7 @@ impl Starts {
         self.tasks.insert((grant.assigned_at.elapsed, grant.assigned), grant.shards.clone());
     }
 
-    /// Stops counting those of `tasks` that belong to a grant.
+    /// Stops counting as starting those of `tasks` that belong to `grant`, the leases from one assignment.
     pub fn remove(&mut self, grant: &super::Grant, tasks: &Runs) {
         let key = (grant.assigned_at.elapsed, grant.assigned);
         // The grant's tasks may all have stopped counting already.
@@ -80,17 +85,20 @@ impl Starts {
 }
 
 impl Scheduler {
-    /// Returns how many tasks may be starting when one of a large job is assigned. A simulation has a smaller window.
+    /// Returns the limit on how many tasks may be starting at once (assigned, but not yet building or running). Small
+    /// jobs may exceed it. Simulations set a lower limit.
     pub fn start_window(&self) -> u64 {
         self.search_limit.map_or(WINDOW, |limit| 8 * u64::from(limit))
     }
 
-    /// Returns how many tasks a project may have starting even if the window is full.
+    /// Returns how many tasks a project may have starting even if the cluster's limit on starting tasks has been
+    /// reached.
     pub fn project_starts_min(&self) -> u64 {
         self.search_limit(PROJECT_TASKS_MIN) as u64
     }
 
-    /// Returns how many more shards of a job may be assigned before some tasks have started.
+    /// Returns how many more of a job's shards may be assigned now under the limit on tasks that are starting at once.
+    /// Returns `u64::MAX` for a built-in kind, to which that limit does not apply.
     pub fn starts_left(&self, job: &Job) -> u64 {
         if !job.has_tasks() {
             return u64::MAX;
@@ -105,12 +113,13 @@ impl Scheduler {
         allowed_by_window.max(self.project_starts_min().saturating_sub(project_count))
     }
 
-    /// Returns when the oldest starting task stops counting.
+    /// Returns when the oldest starting task times out, and so stops counting towards the limit on starting tasks.
     pub(crate) fn next_start_expiry(&self) -> Option<Elapsed> {
         self.starts.tasks.first_key().map(|(assigned_at, _)| assigned_at.after(STARTING_TIME_MAX))
     }
 
-    /// Stops counting the tasks whose time is up. Like the end of a backoff, that needs no event.
+    /// Stops counting tasks towards the limit on starting tasks once they have been starting for `STARTING_TIME_MAX`.
+    /// This needs no event.
     pub(crate) fn expire_starts(&mut self, now: Elapsed) {
         while self.next_start_expiry().is_some_and(|at| at <= now)
             && let Some(((_, assigned), tasks)) = self.starts.tasks.pop_first()
@@ -120,7 +129,8 @@ impl Scheduler {
         }
     }
 
-    /// Notes that a task has fetched what it needs from the hub.
+    /// Records that a task has fetched what it needs from the hub, so that it no longer counts towards the limit on
+    /// starting tasks.
     pub(crate) fn end_start(&mut self, agent: AgentId, lease: LeaseId) {
         let grant = self.leases.find(agent, lease).expect("only live leases are observed");
         self.starts.remove(grant, &Runs::one(lease.shard));

@@ -24,8 +24,8 @@ use forge_event::{
     Resources, Role, Runs, ShardIndex, Timestamp, limits,
 };
 
-/// A lease's term is this multiple of the shard's expected run time (or its age, if that is more), within the bounds
-/// below in ms.
+/// A lease lasts, until it has to be renewed, for this multiple of the shard's expected run time (or of the lease's
+/// age, if that is more). `TERM_MS_MIN` and `TERM_MS_MAX` bound the result.
 const TERM_FACTOR: u64 = 16;
 const TERM_MS_MIN: u64 = 30_000;
 const TERM_MS_MAX: u64 = 1_800_000;
@@ -33,7 +33,8 @@ const TERM_MS_MAX: u64 = 1_800_000;
 const GRACE_DIVISOR: u64 = 4;
 /// A lease is renewed halfway through its term, so an agent that disconnects always has its whole grace period left.
 const _: () = assert!(GRACE_MIN.0 < TERM_MS_MIN / 2 && limits::GRACE_MS_MAX < TERM_MS_MAX / 2);
-/// The grace period of short shards.
+/// The shortest time for which a disconnected agent keeps a lease. It applies to short shards, and to agents that have
+/// announced their shutdown.
 pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
@@ -48,7 +49,7 @@ const TASK_PHASE: DurationMs = DurationMs(3_600_000);
 /// size, at this rate.
 const TRANSFER_BYTES_PER_MS_MIN: u64 = 16;
 /// A spot check may take this multiple of its expected run time. That is less than for other attempts, because the job
-/// is waiting and spot checks have no speculative attempts.
+/// is waiting for the check, and a slow check is not duplicated on another agent.
 const SPOT_CHECK_FACTOR: u64 = 8;
 const SPOT_CHECK_MS_MIN: u64 = 5_000;
 /// Each unanswered spot check multiplies the next one's timeout by this, in case the shard takes longer than
@@ -60,9 +61,9 @@ const SPOT_CHECK_GROWTH: u64 = 4;
 pub(crate) enum Grace {
     /// The agent will not return.
     None,
-    /// [`GRACE_MIN`], because the agent has announced its end, which has probably come.
+    /// The agent keeps its leases for [`GRACE_MIN`], because it has announced that it will shut down, and probably has.
     Short,
-    /// A time that grows with the size of each shard.
+    /// The agent keeps each lease for a time that grows with the shard's expected run time, or with the lease's age.
     Full,
 }
 
@@ -91,7 +92,8 @@ impl Grant {
         self.deadline < self.effective_limit(cluster) && self.renew_at <= cluster.deadline(at)
     }
 
-    /// Returns the end of the timeout, which does not apply while the hub's storage may be holding the attempt up.
+    /// Returns the time beyond which these leases cannot be renewed. There is no such limit during an outage of the
+    /// hub's storage, which may be delaying the attempt, unless the permission for the leases has been withdrawn.
     pub(crate) fn effective_limit(&self, cluster: &Cluster) -> Deadline {
         let is_waived = cluster.storage_outage().is_some() && self.withdrawn.is_none();
         if is_waived { Deadline(u64::MAX) } else { self.limit }
@@ -102,7 +104,7 @@ impl Grant {
         self.expected.max(self.age(cluster.timeline().now().elapsed_at(at)))
     }
 
-    /// Starts a new term.
+    /// Renews the leases: moves their deadline to one term from `at`, but not beyond the attempt's timeout.
     pub(super) fn renew(&mut self, cluster: &Cluster, at: Timestamp) {
         let term = term(self.size(cluster, at));
         self.deadline = cluster.deadline(at.after(term)).min(self.effective_limit(cluster));
@@ -181,7 +183,8 @@ impl Scheduler {
         work_ms / u64::from(self.fleet[agent].cpus().unwrap_or(1))
     }
 
-    /// Returns the event that renews those of an agent's grants that it is still working on, or `None` if none is due.
+    /// Returns the event that renews the leases which an agent is still working on, or `None` if none of them is due
+    /// for renewal.
     ///
     /// `is_running` says whether the agent has reported that it is working on a lease. `epoch` identifies the agent's
     /// session.
@@ -200,10 +203,12 @@ impl Scheduler {
         Some(LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
     }
 
-    /// Admits a renewal only if one is due, so that an agent cannot fill the log. Grants that have just ended are
-    /// ignored.
+    /// Admits a renewal of leases only if at least one of them is due, so that an agent cannot fill the log. Listed
+    /// leases that have just ended are ignored.
     pub(crate) fn admit_renewal(&self, e: &LeasesRenewed, cluster: &Cluster, at: Timestamp) -> Admitted {
-        ensure(e.grants.is_sorted_by(|a, b| a < b), || Rejection::internal("grants must be sorted and unique"))?;
+        ensure(e.grants.is_sorted_by(|a, b| a < b), || {
+            Rejection::internal("the assignments in a lease renewal must be sorted and unique")
+        })?;
         let mut grants = e.grants.iter().filter_map(|assigned| self.leases.granted(e.agent, *assigned));
         ensure(grants.any(|grant| grant.is_renewable(cluster, at)), || {
             Rejection::invalid_transition("renew the leases", "none of them is due for renewal")
@@ -231,7 +236,8 @@ impl Scheduler {
         }
     }
 
-    /// Gives every attempt back the time that an outage of the storage may have cost it, and some `slack`.
+    /// After an outage of the hub's storage, extends each running attempt's timeout by the time that the outage may
+    /// have cost it, plus `slack`.
     ///
     /// `outage` is how long the outage has lasted.
     pub(crate) fn extend_timeouts(&mut self, outage: DurationMs, slack: DurationMs, now: Elapsed) {
@@ -249,7 +255,8 @@ impl Scheduler {
         }
     }
 
-    /// Gives an attempt the time by which its limit has been raised.
+    /// Extends by `extra` the timeout of the leases that an agent holds from the event `assigned`, because their job's
+    /// time limit has been raised.
     pub(crate) fn extend_timeout(&mut self, agent: AgentId, assigned: EventIndex, extra: DurationMs, now: Deadline) {
         self.leases.add_to_limit(agent, assigned, extra, now);
     }
@@ -288,7 +295,8 @@ impl Scheduler {
         }
     }
 
-    /// Starts a session, in which the agent carries on with its leases unless it no longer has room for them.
+    /// Starts an agent's session. The agent's existing leases are renewed if it still has the capacity for them, and
+    /// otherwise end at once.
     pub(crate) fn connect(&mut self, e: &AgentJoined, cluster: &Cluster, now: crate::cluster::Now) {
         let before = &self.fleet[e.agent];
         let capacity = e.capabilities.resources(e.cpus);
@@ -310,7 +318,7 @@ impl Scheduler {
         });
     }
 
-    /// Ends a session, and cuts the terms of the agent's leases short to their grace periods.
+    /// Ends an agent's session, and shortens each of its leases to the grace period in which the agent may reconnect.
     pub(crate) fn disconnect(&mut self, agent: AgentId, grace: Grace, cluster: &Cluster, at: Timestamp) {
         self.fleet.disconnect(agent, cluster.timeline().now().elapsed);
         self.leases.retime(agent, |grant| {

@@ -13,16 +13,18 @@ use alloc::string::String;
 use forge_event::EventIndex;
 use serde::{Deserialize, Serialize};
 
-/// Shorter shards are not sampled, because they measure the hub rather than the agent.
+/// Shards whose estimated run time is below this are not used to measure an agent's speed, because their time mostly
+/// reflects the hub's latency.
 const COST_US_MIN: u64 = 20_000;
-/// Samples are clamped to this factor around the cost model, so that an outage does not distort the mean.
+/// A measured run time is clamped to within this factor of the job's own estimate, so that an outage does not distort
+/// the mean.
 const RATIO_MAX: u64 = 64;
 /// The reciprocal of a new sample's weight in the moving sums.
 const SMOOTHING: u64 = 8;
 /// Maximum number of timing profiles. Agents report their own CPU class, so nothing else bounds that number.
 const TIMING_PROFILES_MAX: u64 = 1024;
 
-/// The kind and CPU class that a timing profile applies to.
+/// Identifies a timing profile, which is the measured speed of one CPU class for one kind of job.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct TimingProfileKey {
     pub kind: String,
@@ -31,7 +33,8 @@ pub struct TimingProfileKey {
     pub cpu_class: String,
 }
 
-/// Measured time relative to the cost model. Invariant: both sums are at least 1.
+/// The measured speed of one CPU class for one kind of job, as the ratio of measured run times to the kind's own
+/// estimates (its cost model). Invariant: both sums are at least 1.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TimingProfile {
     /// Exponentially decaying sum of the measured time per shard.
@@ -76,7 +79,7 @@ fn quotient(product: u128, by: u64) -> u64 {
 
 pub(super) type TimingProfiles = CowMap<TimingProfileKey, TimingProfile>;
 
-/// The timing of one grant.
+/// One measurement of an agent's speed, taken from the leases of one assignment.
 pub(crate) struct Sample {
     /// The time from assignment to acceptance.
     pub turnaround_ms: u64,

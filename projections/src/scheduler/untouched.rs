@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// Splitting lets a small task start ahead of larger ones that do not fit yet.
 const CUT_RUNS_MAX: u64 = 1024;
 
-/// Consecutive untouched shards of one stage, which start in order.
+/// Consecutive shards of one stage that are waiting for their first attempt. They start in order.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub(crate) struct UntouchedRun {
     pub shards: Run,
@@ -69,7 +69,8 @@ impl Untouched {
         self.runs.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
     }
 
-    /// Returns the first run from this shard on that starts with a shard that fits into `free_capacity`.
+    /// Returns the first range of waiting shards that ends at or after `from`, and whose first shard fits into
+    /// `free_capacity`.
     pub(crate) fn first_fitting(&self, from: ShardIndex, free_capacity: &FreeCapacity) -> Option<Run> {
         self.runs
             .search(from..=ShardIndex::MAX, |Smallest(size)| free_capacity.fits(*size))
@@ -77,7 +78,7 @@ impl Untouched {
             .map(|(_, run)| run.shards)
     }
 
-    /// Returns the least amount of each resource with which a run starts.
+    /// Returns, for each resource, the least that the first shard of any waiting range needs.
     pub(super) fn smallest(&self) -> Resources {
         Smallest::within(&self.runs, 0..=ShardIndex::MAX)
     }
@@ -118,7 +119,8 @@ impl Untouched {
         }
     }
 
-    /// Stores a run, split where its tasks' needs change. It replaces any run that ends with the same shard.
+    /// Stores a range of waiting shards, split wherever their resource needs change. It replaces any stored range that
+    /// ends with the same shard.
     fn insert(&mut self, job: &Job, mut rest: Run, origin: EventIndex) {
         let stage = job.stage_of(rest.first).expect("untouched shards are planned");
         loop {

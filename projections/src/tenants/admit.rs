@@ -87,7 +87,9 @@ impl Tenants {
             check_name("/media_type", media_type)?;
         }
         if let Some(existing) = self.blobs.get(e.project, &e.digest) {
-            return ensure(existing.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
+            return ensure(existing.bytes == e.bytes, || {
+                Rejection::internal("the project already has a blob with this digest, but with a different size")
+            });
         }
         // A request that skipped its upload relied on the project having the blob. It has been deleted since and its
         // contents may be gone, so reject the request.

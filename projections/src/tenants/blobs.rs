@@ -27,9 +27,10 @@ use alloc::vec::Vec;
 use forge_event::{BlobRecorded, Digest, DurationMs, EventIndex, JobId, ProjectId, ShardIndex, Timestamp, UserId};
 use serde::{Deserialize, Serialize};
 
-/// How long an implicit upload waits for a job to use it.
+/// How long the hub keeps a blob that was uploaded only in order to submit a job, if no job uses it.
 pub const PIN_TIME_MAX: DurationMs = DurationMs(86_400_000);
-/// How many blobs of a job's additions stay in this index, where clients can see that they need not upload them again.
+/// Maximum number of blobs that an open job keeps in this index for the tasks that were added to it. Clients can see
+/// blobs in this index, and so need not upload them again.
 const ADDED_BLOBS_MAX: usize = 256;
 
 /// One project's record of a blob.
@@ -40,14 +41,16 @@ pub struct Blob {
     pub recorded: EventIndex,
     /// The user who first stored the blob, and towards whose storage the blob counts.
     pub stored_by: Option<UserId>,
-    /// Whether an upload references the blob.
+    /// Whether a client has uploaded the blob explicitly, and has not deleted it. Such an upload keeps the blob in
+    /// existence.
     pub is_uploaded: bool,
-    /// The user who has uploaded the blob, unless several have. An implicit upload does not count beside an explicit
-    /// one.
+    /// The user who has uploaded the blob, or `None` if several have. An upload that was made only in order to submit a
+    /// job leaves the owner of an explicit upload unchanged.
     pub owner: Option<UserId>,
-    /// Whether the blob has ever been uploaded implicitly.
+    /// Whether the blob has ever been uploaded implicitly, which means only in order to submit a job.
     pub is_implicit: bool,
-    /// How many implicit uploads still wait for their job. Several clients may be about to use the same file.
+    /// How many job submissions the blob is being kept for. Each upload that is made only in order to submit a job adds
+    /// one, and each job that uses the blob removes one. Several clients may be about to use the same file.
     #[serde(rename = "claim_count")]
     pub pin_count: u32,
     /// See [`BlobRecorded::is_private`].
@@ -125,12 +128,14 @@ pub struct Blobs {
     #[serde(rename = "unclaimed")]
     pinned_only: CowSet<(Timestamp, (ProjectId, Digest))>,
     of_tasks: TaskBlobs,
-    /// The blobs that each unfinished job references here for its additions, oldest first.
+    /// For each open job, the blobs in this index that it references for tasks that were added after its submission,
+    /// oldest first.
     added: CowMap<JobId, VecDeque<Digest>>,
-    /// Unfinished jobs that do not reference all the files in their manifest yet.
+    /// The unfinished jobs whose manifest (the list of their input files) has not been read yet, and which therefore do
+    /// not reference all of their inputs.
     unlisted: CowSet<(ProjectId, JobId)>,
-    /// Blobs without a referrer that are kept because a job's unread manifest may list them, each with the newest such
-    /// job.
+    /// Blobs that nothing references, but that are kept because they may be in a job's list of input files that has not
+    /// been read yet. Each is stored with the newest such job.
     spared: CowMap<(ProjectId, Digest), JobId>,
     /// The blobs that each running attempt has uploaded, whether or not they were new.
     uploads: CowMap<(JobId, (Attempt, Digest)), Upload>,
@@ -167,8 +172,8 @@ impl Blobs {
         self.get(project, digest).filter(|blob| blob.is_visible())
     }
 
-    /// Returns a blob that is visible or private. The hub's submission pipeline keeps clients from naming a
-    /// colleague's private one.
+    /// Returns a blob that a job may use: one that the project's clients can see, or a private one. The hub checks
+    /// separately, at submission, that a client does not name another user's private blob.
     pub(crate) fn usable(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.get(project, digest).filter(|blob| blob.is_visible() || blob.is_private)
     }
@@ -267,7 +272,8 @@ impl Blobs {
         self.unused.of(project).copied()
     }
 
-    /// Returns the implicit uploads that no job has used with their [`Blob::used_at`], oldest first.
+    /// Returns the blobs that were uploaded only in order to submit a job and that no job references, each with its
+    /// [`Blob::used_at`], oldest first.
     pub fn pinned_only(&self) -> impl Iterator<Item = (Timestamp, (ProjectId, Digest))> {
         self.pinned_only.iter().copied()
     }
@@ -395,8 +401,8 @@ impl Blobs {
     /// Keeps visible blobs for a job that is about to be submitted, whatever happens to the jobs that reference them
     /// now.
     ///
-    /// Each blob gets one more pin, as if it had just been uploaded implicitly. Blobs that are missing or not visible
-    /// are skipped.
+    /// Each blob gets one more pin (`pin_count`), as if it had just been uploaded for that job. Blobs that are missing
+    /// or not visible are skipped.
     pub(crate) fn pin(&mut self, project: ProjectId, digests: &[Digest], at: Timestamp) {
         for digest in digests {
             if self.visible(project, digest).is_some() {
@@ -411,7 +417,8 @@ impl Blobs {
         }
     }
 
-    /// Has an unfinished job reference blobs that the project has.
+    /// Makes an unfinished job reference blobs of its project as inputs, so that they cannot be deleted. Each blob
+    /// loses one pin, if it was being kept for a submission.
     pub(crate) fn reference_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
             self.add_reference(project, *digest, job, BlobRole::Other);
@@ -419,14 +426,16 @@ impl Blobs {
         }
     }
 
-    /// Notes that a job is about to reference a blob for an addition.
+    /// Records that an open job is about to reference a blob for tasks that are being added to it, so that
+    /// `evict_added` can limit the number of such blobs.
     pub(crate) fn note_added(&mut self, project: ProjectId, job: JobId, digest: Digest) {
         if !self.is_referenced_by(project, &digest, job) {
             self.added.get_or_default(job).push_back(digest);
         }
     }
 
-    /// If a job references too many blobs for its additions, counts the oldest among the blobs of its tasks instead.
+    /// If an open job references more than `ADDED_BLOBS_MAX` blobs for its added tasks, moves the oldest from this
+    /// index to the job's total of task uploads.
     ///
     /// Returns that blob, for which the caller must store a [`TaskBlob`](crate::TaskBlob), or `None` if the job is
     /// within the limit. `owner` is the job's owner, towards whose storage the blob then counts.
@@ -454,8 +463,9 @@ impl Blobs {
         }
     }
 
-    /// Records whether a job's manifest has yet to be read. Blobs that nothing references are spared while an unread
-    /// manifest may list them, so reading one removes those that no other unread manifest can need.
+    /// Records whether a job's manifest (the list of its input files) has yet to be read. Blobs that nothing references
+    /// are kept while an unread manifest may list them. So once a manifest has been read, this removes the blobs that
+    /// no other unread manifest can need.
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
         if is_unread {
@@ -474,7 +484,8 @@ impl Blobs {
         }
     }
 
-    /// Releases what a job references when it finishes, except implicit uploads, and the outputs that it keeps.
+    /// Releases a job's references to blobs when the job finishes. The job keeps the inputs that were uploaded only in
+    /// order to submit it and, depending on `outputs`, its outputs.
     pub(crate) fn finish_job(&mut self, project: ProjectId, job: JobId, outputs: Outputs, at: Timestamp) {
         self.forget_all_uploads(job);
         self.added.remove(&job);

@@ -34,7 +34,8 @@ use serde::{Deserialize, Serialize};
 pub const IDEMPOTENCY_MS: DurationMs = DurationMs(24 * 3600 * 1000);
 /// Maximum number of idempotency keys remembered for one project or provider.
 pub const IDEMPOTENCY_COUNT_MAX: u64 = 1_250_000;
-/// The number of idempotency keys from which a user can only replace expired ones. The rest is left to colleagues.
+/// Maximum number of idempotency keys remembered for one user. It is below the project's limit, so that one user cannot
+/// use up that limit. At this limit, a new key is accepted only if it can replace an expired one.
 const USER_IDEMPOTENCY_COUNT_MAX: u64 = 1_000_000;
 
 /// A committed request that carried an idempotency key.
@@ -152,8 +153,8 @@ impl Tenants {
 
     /// Returns how much more a project may store: for a client, or for a `job`.
     ///
-    /// Jobs may fill the quota twice over, so that running work is not thrown away. No blob may exceed the quota by
-    /// itself, so a project that is within its quota has room for any other blob of a job.
+    /// What jobs write may take a project up to twice its quota, so that running work is not thrown away. No single
+    /// blob may exceed the quota, so a project that is within its quota has room for any one blob that a job writes.
     pub fn blob_quota_left(&self, id: ProjectId, job: Option<JobId>) -> UploadLimit {
         let Some(project) = self.project(id) else { return UploadLimit::default() };
         let used = self.blobs.usage(id);
@@ -170,8 +171,8 @@ impl Tenants {
         self.project_mut(id).is_blob_quota_full = is_full;
     }
 
-    /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide
-    /// keys.
+    /// Returns the scope within which the idempotency keys of requests with this API key are unique: the key's project
+    /// or provider (its [tenant](Key::tenant)), or `p0` for a cluster-wide key.
     pub fn idempotency_scope(&self, key: Option<KeyId>) -> ProjectId {
         key.and_then(|id| self.key(id)?.tenant()).unwrap_or_default()
     }
@@ -226,7 +227,8 @@ impl Tenants {
         self.project_mut(id).spend(amount, now);
     }
 
-    /// Takes credits that event `reserved` reserved off the daily total again, if that was today.
+    /// Subtracts unused credits from a project's spending for the day, if the event `reserved` reserved them on that
+    /// same day.
     pub(crate) fn unspend(&mut self, id: ProjectId, amount: Credits, reserved: EventIndex) {
         self.project_mut(id).unspend(amount, reserved);
     }

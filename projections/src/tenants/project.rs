@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const BLOB_BYTES_MAX: u64 = 256 << 30;
 /// Default quota for the number of a project's blobs.
 pub const BLOB_COUNT_MAX: u64 = 4_000_000;
-/// Default quota for the accumulators of a project's unfinished jobs. Partitions may use as much again, but never keep
-/// a job from starting.
+/// Default quota for the memory of the running aggregates of results (accumulators) of a project's unfinished jobs.
+/// Partitions of accumulators may use as much memory again, but never keep a job from starting.
 pub const ACCUMULATOR_BYTES_MAX: u64 = 256 << 20;
 
 const MINUTE_MS: u64 = 60_000;
@@ -42,7 +42,7 @@ pub struct Project {
     pub retention: Option<DurationMs>,
     /// The `project.deleted` event. The record stays, because the ledger and the log refer to it.
     pub deleted: Option<EventIndex>,
-    /// The day of the last reservation, counted from 1970 in UTC.
+    /// The day on which credits were last reserved for one of the project's jobs, in days since 1970 (UTC).
     day: u64,
     /// The first `credit.reserved` event of the day in `day`.
     day_started: EventIndex,
@@ -70,7 +70,7 @@ impl Project {
         self.quota.blob_count.unwrap_or(BLOB_COUNT_MAX)
     }
 
-    /// Returns the quota for the memory of the project's accumulators, or the default.
+    /// Returns the quota for the memory in which the project's jobs aggregate their results, or the default.
     pub fn accumulator_bytes_max(&self) -> u64 {
         self.quota.accumulator_bytes.unwrap_or(ACCUMULATOR_BYTES_MAX)
     }

@@ -21,14 +21,18 @@ pub(crate) struct Upload {
     pub recorded: EventIndex,
 }
 
-/// A *source* is a job whose tasks have uploaded blobs. Its *referrers* are itself and the jobs that reuse it.
+/// The total size of the blobs that each job's tasks have uploaded, and the jobs that keep those blobs from being
+/// deleted.
+///
+/// A *source* is a job whose tasks have uploaded blobs. Its *referrers* are the job itself and the jobs that reuse its
+/// results.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct TaskBlobs {
-    /// Each source's project, total and owner.
+    /// For each job whose tasks have uploaded blobs: its project, the total of those blobs, and its owner.
     totals: CowMap<JobId, (ProjectId, BlobUsage, Option<UserId>)>,
-    /// Each referrer with its sources.
+    /// Pairs of a job and a job whose task uploads it keeps from being deleted, which may be the same job.
     sources: CowSet<(JobId, JobId)>,
-    /// Each source with its referrers.
+    /// The pairs of `sources` in reverse: a job whose tasks have uploaded blobs, and a job that keeps those blobs.
     #[serde(rename = "holders")]
     referrers: CowSet<(JobId, JobId)>,
 }
@@ -41,7 +45,8 @@ impl TaskBlobs {
         self.totals.is_empty()
     }
 
-    /// Returns the project of a source, or `None` if its blobs have been deleted.
+    /// Returns the project of the job `source`, or `None` if that job's tasks have uploaded no blobs or the blobs have
+    /// been deleted.
     pub fn project(&self, source: JobId) -> Option<ProjectId> {
         self.totals.get(&source).map(|(project, ..)| *project)
     }
@@ -56,7 +61,7 @@ impl TaskBlobs {
         self.referrers.of(source).copied()
     }
 
-    /// Returns a project's sources with the size of their blobs.
+    /// Returns the jobs of a project whose tasks have uploaded blobs, each with the total size of those blobs.
     pub(super) fn sizes(&self, project: ProjectId) -> impl Iterator<Item = (JobId, u64)> {
         self.totals
             .iter()

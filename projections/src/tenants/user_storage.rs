@@ -5,7 +5,8 @@ use crate::digest::impl_root;
 use forge_event::{ProjectId, UserId};
 use serde::{Deserialize, Serialize};
 
-/// The bytes that each user, or their jobs, stored first. They add up to the size of the project's blobs.
+/// The storage that each user of a project uses. A blob counts towards the user who stored it first, directly or
+/// through a job, so the users' bytes add up to the size of the project's blobs.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct UserStorage {
     /// Only non-zero sizes are stored.

@@ -1,6 +1,7 @@
 //! Users and their API keys.
 //!
-//! Neither is ever forgotten, because jobs and events refer to them. Requests can therefore create only so many.
+//! Neither users nor keys are ever removed from the state, because jobs and events refer to them. The number that
+//! requests can create is therefore limited.
 //!
 //! An *operator* has a key with the scope `cluster:admin`, and a *permanent admin* is such a key that does not expire.
 //! An *administrator* is a user with the role `Admin` in one project. A *provider key* belongs to a provider of agents,
@@ -46,8 +47,8 @@ pub struct Key {
     pub label: String,
     /// `None` for a provider key.
     pub user: Option<UserId>,
-    /// The user who gave the key's holder access, or `None` if a node did. A key that users create for themselves
-    /// inherits this.
+    /// The user who gave the key's holder access, or `None` if a node did. A key that a user creates for themselves
+    /// inherits this value from the key that they used.
     pub issued_by: Option<UserId>,
     pub created_with: Option<KeyId>,
     pub created_at: Timestamp,
@@ -93,9 +94,10 @@ impl Key {
         self.has(Scope::ClusterAdmin) && self.revoked.is_none() && self.expires_at.is_none()
     }
 
-    /// Returns whose share of per-project limits the key uses, or `None` for a cluster-wide key.
+    /// Returns the project whose limits the key's requests count towards, or `None` for a cluster-wide key.
     ///
-    /// A provider has a share under its own number. IDs are event indexes, so no project has the same one.
+    /// A provider's key gets a pseudo-project with the provider's number. IDs are event indexes, so no real project has
+    /// the same number.
     pub fn tenant(&self) -> Option<ProjectId> {
         self.project.or(self.provider.map(|provider| ProjectId(provider.0)))
     }
@@ -180,7 +182,8 @@ impl Users {
         self.orphans.insert(job, removed);
     }
 
-    /// Forgets a job that is ending. Returns the event that removed its owner, if there is one.
+    /// Removes a job that is ending from the list of removed users' jobs. Returns the event that removed the job's
+    /// owner, or `None` if the job was not listed.
     pub(crate) fn remove_orphan(&mut self, job: JobId) -> Option<EventIndex> {
         self.orphans.remove(&job)
     }
@@ -230,7 +233,7 @@ impl Users {
                 let key = self.key(e.key).filter(|key| key.is_invitation && key.is_live(at));
                 let key = key.ok_or(Rejection::KeyNotLive(e.key))?;
                 ensure(key.digest != e.digest, || {
-                    Rejection::out_of_range("/secret", "must differ from the invitation's")
+                    Rejection::out_of_range("/secret", "must differ from the invitation's secret")
                 })
             }
             other => unreachable!("{} is not a fact about users", other.name()),
@@ -261,8 +264,8 @@ impl Users {
         let has_room = project_count < PROJECT_KEYS_MAX && user_count < USER_KEYS_MAX;
         ensure(has_room || by.is_none_or(|by| by.has(Scope::ClusterAdmin)), || Rejection::QuotaExceeded {
             detail: format!(
-                "a user can have {USER_KEYS_MAX} keys and a project {PROJECT_KEYS_MAX}, including revoked ones; ask an \
-                 operator to create this one"
+                "too many API keys: a user can have {USER_KEYS_MAX} keys and a project {PROJECT_KEYS_MAX}, including \
+                 revoked ones; ask an operator to create this one"
             ),
         })
     }
@@ -303,12 +306,12 @@ impl Users {
         })
     }
 
-    /// Checks that the cluster can be operated without these keys. A remaining key that expires would only postpone the
-    /// lockout.
+    /// Checks that a `cluster:admin` key without an expiry remains once the keys in `ending` are revoked. A remaining
+    /// key that expires would only postpone locking the operators out.
     fn check_operator_remains(&self, action: &str, ending: &[KeyId]) -> Admitted {
         ensure(self.permanent_admins.iter().any(|key| !ending.contains(key)), || {
-            let reason = "that would end the last key with `cluster:admin` that does not expire; create another one \
-                          first, or invite another operator";
+            let reason = "that would end the last key with `cluster:admin` that does not expire, and lock operators \
+                out of the cluster; create another one first, or invite another operator";
             Rejection::invalid_transition(action, reason)
         })
     }
@@ -401,7 +404,8 @@ impl Users {
         self.permanent_admins.set_member(id, key.is_permanent_admin());
     }
 
-    /// Keeps a former administrator from returning with an invitation that they have put aside.
+    /// Revokes the unaccepted invitations that a user has issued to others, so that a former administrator cannot
+    /// regain access with an invitation that they have kept.
     fn revoke_invitations_from(&mut self, user: UserId, index: EventIndex) {
         self.revoke_where(index, |key| key.is_invitation && key.issued_by == Some(user) && key.user != Some(user));
     }

@@ -28,11 +28,13 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// After one of a provider's agents is proven wrong, its other agents are checked at this rate.
+/// Once one of a provider's agents has been proven wrong, at least this percentage of the results of its other agents
+/// is spot-checked for a while.
 const WATCHED_PERCENT: u32 = 50;
 /// An agent is checked at `WATCHED_PERCENT` until this many of its results in a row have been confirmed.
 const WATCHED_FOR: u32 = 40;
-/// A project remembers this many verdicts with their programs. Further ones recall all of their agent's results there.
+/// Maximum number of findings that a project remembers of one agent being wrong about one program. Beyond that, a
+/// finding casts doubt on all of the agent's results in the project, whatever their program.
 const PROGRAM_MARKS_MAX: usize = 16_384;
 
 /// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The project's
@@ -46,7 +48,9 @@ pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
     }
 }
 
-/// Returns the spot checks in the quote for a stage: those that its client ordered, and one of each decisive result.
+/// Returns the spot checks that a stage's price quote includes, as a percentage of its results: those that the client
+/// has ordered. It is at least 100 if the results are decisive, for example because they determine the size or price of
+/// later stages, unless the client has turned verification off.
 pub fn quoted_checks_percent(verify: Option<Verify>, reliance: Reliance) -> u32 {
     let is_confirmed = reliance == Reliance::Decisive && verify != Some(Verify::None);
     ordered_checks_percent(verify).max(if is_confirmed { 100 } else { 0 })
@@ -69,12 +73,15 @@ pub struct Verification {
     trust: Trust,
     spot_checks: SpotChecks,
     recalls: Recalls,
-    /// The spot check tallies of unfinished jobs, and of succeeded ones until they retire.
+    /// The counts of spot checks of each unfinished job, and of each succeeded job until it leaves the replicated
+    /// state.
     jobs: CowMap<JobId, JobChecks>,
-    /// The last dispute about each of a project's programs that an agent has lost.
+    /// The last event in which each agent was outvoted about each of a project's programs. It casts doubt on that
+    /// agent's earlier results of that program.
     #[serde(default)]
     program_marks: CowMap<(ProjectId, (AgentId, ProgramId)), EventIndex>,
-    /// Verdicts that recall an agent's results of all of a project's programs.
+    /// Like `program_marks`, but casting doubt on an agent's results of all of a project's programs. It is used once
+    /// the project has reached `PROGRAM_MARKS_MAX`.
     marks: CowMap<(ProjectId, AgentId), EventIndex>,
     recent: RecentChecks,
 }
@@ -109,27 +116,31 @@ impl Verification {
         &self.recalls
     }
 
-    /// Returns the tally of an open or succeeded job.
+    /// Returns the counts of an unfinished or succeeded job's spot checks, which are all zero for any other job.
     pub fn of_job(&self, id: JobId) -> JobChecks {
         self.jobs.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the latest verdict that has recalled a job's results or its inputs.
+    /// Returns the latest event that has cast doubt on a job's results or inputs, by finding that an agent which
+    /// contributed to them was wrong. Returns `None` if there is no such event.
     ///
-    /// This needs only the job's record and the verdicts, so a verdict never has to find finished jobs.
+    /// This needs only the job's record and the list of such events, so finished jobs never have to be updated when an
+    /// agent is found wrong.
     pub fn recalled_at(&self, job: &Job) -> Option<EventIndex> {
         // No verdict depends on the job's ID.
         let contributions = job.contributions(JobId::default()).chain(job.input_contributions().iter().copied());
         contributions.filter_map(|contribution| self.recall_of(job.project(), &contribution)).max()
     }
 
-    /// Returns the oldest recalled job among the sources of some contributions.
+    /// Returns the oldest job that is the source of one of these contributions, among those whose agent has since been
+    /// found wrong.
     pub fn recalled_source(&self, project: ProjectId, contributions: &[Contribution]) -> Option<JobId> {
         let recalled = contributions.iter().filter(|contribution| self.recall_of(project, contribution).is_some());
         recalled.map(|contribution| contribution.source).min()
     }
 
-    /// Returns the latest verdict that has recalled a contribution.
+    /// Returns the latest event that has found a contribution's agent wrong since the contribution was made, or `None`
+    /// if the contribution is not in doubt.
     pub fn recall_of(&self, project: ProjectId, contribution: &Contribution) -> Option<EventIndex> {
         let Contribution { agent, has_tasks, program, since, .. } = *contribution;
         let verdict =
@@ -153,8 +164,9 @@ impl Verification {
             && row.contributors().any(|agent| self.verdict_for_tasks(project, agent, row.program) > started)
     }
 
-    /// Returns the last event that has found an agent wrong: about this program of this project, in a built-in kind,
-    /// or by an operator.
+    /// Returns the last event that casts doubt on an agent's results of a project's program. In that event, the agent
+    /// was outvoted about this program, was found wrong in a job of a built-in kind, or was declared dishonest by an
+    /// operator.
     pub fn verdict_for_tasks(
         &self,
         project: ProjectId,
@@ -165,7 +177,8 @@ impl Verification {
         of_program.max(self.marks.get(&(project, agent))).copied().max(self.trust.last_verdict(agent))
     }
 
-    /// Returns the last verdict against each agent that may recall results of a project's tasks.
+    /// Returns, for each agent that has been found wrong, the last such finding that may cast doubt on the results of a
+    /// project's tasks.
     pub fn verdicts_in(&self, project: ProjectId) -> alloc::collections::BTreeMap<AgentId, EventIndex> {
         let of_programs = self.program_marks.of(project).map(|((agent, _), verdict)| (agent, verdict));
         let mut verdicts = alloc::collections::BTreeMap::new();
@@ -268,10 +281,10 @@ impl Verification {
         self.jobs.get_or_default(id).missed_count += count;
     }
 
-    /// Records the final tally of a succeeded job's spot checks, and drops the rest of its verification state.
+    /// Records the final counts of a succeeded job's spot checks, and drops the rest of its verification state.
     ///
-    /// `provider_count` is the number of providers that computed the result. `is_unconfirmed` says that a decisive
-    /// result rests on one provider that is not an anchor.
+    /// `provider_count` is the number of providers that computed the result. `is_unconfirmed` says that a result which
+    /// had to be confirmed was computed by only one provider, and not by an agent that the operator trusts (an anchor).
     pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32, is_unconfirmed: bool) {
         let mut checks = self.of_job(id);
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);
@@ -280,7 +293,8 @@ impl Verification {
         // Copy the cluster's recent check statistics, from which the job's error bound is computed. They do not apply
         // to a job that had no checks of its own and whose results may legitimately differ between agents.
         if job.has_tasks() {
-            // Only a program's own checks say anything about it.
+            // For a job of tasks, only its own checks say anything about its program, so the cluster's statistics are
+            // not used.
             let counts = job.task_verification().map(|verification| verification.counts).unwrap_or_default();
             checks.confirmed_count = job.confirmed_task_count();
             checks.missed_count = counts.skipped + counts.empty;
@@ -294,7 +308,8 @@ impl Verification {
         self.jobs.insert(id, checks);
     }
 
-    /// Drops everything about an agent that no unfinished job refers to, except a verdict against it.
+    /// Drops the verification state of an agent that no unfinished job refers to. Any finding that the agent was wrong
+    /// is kept.
     pub(crate) fn forget_agent(&mut self, id: AgentId) {
         self.trust.forget_agent(id);
         self.spot_checks.forget_agent(id);

@@ -14,10 +14,12 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, EventIndex, JobId, Run, Runs, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// What has been recalled from a job since its current stage was planned.
+/// The shards whose results have been taken out of a job, because an agent behind them was discredited, since the job's
+/// current stage was planned.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Recall {
-    /// The job's highest attempt number at the last recall. Reruns start after it, with a number no shard has had.
+    /// The job's highest attempt number when results were last taken out. The new attempts at those shards are numbered
+    /// after it, so that no number is used twice.
     pub attempt: AttemptNumber,
     /// The event that caused the last recall.
     pub cause: EventIndex,
@@ -26,12 +28,13 @@ pub struct Recall {
     /// The recalled shards that have yet to be requeued. That happens in portions, because the size of a batch is
     /// limited.
     unqueued: ShardSet,
-    /// Shards whose first cells were recalled while an agent was computing the rest. Its result is paid but not folded.
+    /// Shards whose first part was taken out of the job while an agent was still computing the rest. That agent's
+    /// result is paid for, but is not merged into the job's result.
     orphaned: ShardSet,
 }
 
 impl Recall {
-    /// Returns whether a shard's result has been recalled.
+    /// Returns whether a shard's result has been taken out of the job, to be computed again.
     pub fn contains(&self, shard: ShardIndex) -> bool {
         self.shards.contains(shard)
     }
@@ -45,7 +48,8 @@ impl Recall {
     }
 }
 
-/// The recalls of all unfinished jobs. Most jobs have none.
+/// The results that have been taken out of each unfinished job because an agent behind them was discredited. Most jobs
+/// have none.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Recalls {
     recalls: CowMap<JobId, Recall>,
@@ -59,12 +63,14 @@ pub struct Recalls {
 impl_root!(Recalls { recalls, doubted, replaced });
 
 impl Recalls {
-    /// Returns what has been recalled from a job, if anything.
+    /// Returns the results that have been taken out of a job because their agent was discredited, or `None` if there
+    /// are none.
     pub fn of_job(&self, job: JobId) -> Option<&Recall> {
         self.recalls.get(&job)
     }
 
-    /// Returns the attempt number after which a shard's attempts count: that of its recall, or else 0.
+    /// Returns the attempt number after which a shard's attempts count. That is the job's highest number when the
+    /// shard's result was taken back (recalled), or 0 if it never was.
     pub(crate) fn attempt_offset(&self, job: JobId, shard: ShardIndex) -> AttemptNumber {
         match self.of_job(job) {
             Some(recall) if recall.contains(shard) => recall.attempt,
@@ -76,12 +82,15 @@ impl Recalls {
         self.recalls.iter().filter(|(_, recall)| !recall.unqueued.is_empty()).map(|(job, _)| *job)
     }
 
-    /// Returns a job's doubted stages in order, each with the digest of its earlier results.
+    /// Returns, in order, a job's finished stages that are being partly computed again. Each comes with the digest of
+    /// the results that the next stage was planned from, or `None` if the later stages have to be planned again in any
+    /// case.
     pub(crate) fn doubted_stages(&self, job: JobId) -> impl Iterator<Item = (u16, Option<Digest>)> {
         self.doubted.of(job).map(|(stage, digest)| (*stage, *digest))
     }
 
-    /// Returns the last doubted stage before `stage`, which puts the plan of `stage` in doubt too.
+    /// Returns the last stage before `stage` that is being partly computed again, if any. The plan of `stage` may then
+    /// rest on wrong results.
     pub(crate) fn doubted_before(&self, job: JobId, stage: u16) -> Option<u16> {
         self.doubted_stages(job).map(|(doubted, _)| doubted).take_while(|doubted| *doubted < stage).last()
     }
@@ -112,8 +121,8 @@ impl Recalls {
         }
     }
 
-    /// Takes up to `count` of a job's dropped results off the list, one for each rerun, and returns the agent that had
-    /// delivered each.
+    /// Matches up to `count` recomputed shards with results that were dropped from a job. Removes those results from
+    /// the list, and returns the agent that had delivered each of them.
     pub(crate) fn take_replaced(&mut self, job: JobId, count: u64) -> Vec<AgentId> {
         let mut agents = Vec::new();
         // Take one result at a time from the first agent that has any left, and drop that agent's entry at zero.
@@ -136,7 +145,8 @@ impl Recalls {
         self.recalls.get_or_default(job).orphaned.insert(Run { first: shard, last: shard });
     }
 
-    /// Forgets that a shard is orphaned, and returns whether it was.
+    /// Removes a shard from those whose first part was taken back while an agent was still computing the rest. Returns
+    /// whether the shard was among them.
     pub(crate) fn take_orphan(&mut self, job: JobId, shard: ShardIndex) -> bool {
         self.of_job(job).is_some_and(|recall| recall.is_orphaned(shard))
             && self.recalls.get_or_default(job).orphaned.remove(Run { first: shard, last: shard }) > 0

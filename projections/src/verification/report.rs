@@ -38,7 +38,7 @@ impl RecentChecks {
     }
 }
 
-/// The tally of a job's spot checks.
+/// The counts of a job's spot checks, from which the hub reports how well the job was verified.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub struct JobChecks {
     /// Results that another agent confirmed.
@@ -49,13 +49,14 @@ pub struct JobChecks {
     pub recent: RecentChecks,
     /// The number of providers whose agents computed the result. Set when the job succeeds.
     pub provider_count: u32,
-    /// Whether a decisive result rests on the word of one provider that is not an anchor. Set when the job succeeds.
+    /// Whether a result that had to be confirmed was computed by only one provider, and not by an agent that the
+    /// operator trusts (an anchor). Set when the job succeeds.
     pub is_unconfirmed: bool,
 }
 
 impl JobChecks {
-    /// Returns the assurance that a succeeded job actually got, and the 95% upper confidence bound on its share of
-    /// wrong results as a decimal. An unverified job has `none` and 1.
+    /// Returns the level of verification that a succeeded job actually got (`none`, `standard` or `critical`), and the
+    /// 95% upper confidence bound on its share of wrong results as a decimal. An unverified job has `none` and 1.
     ///
     /// The bound comes from all recent checks in the cluster, so it assumes that the job's agents are no worse than the
     /// rest. Missed checks count as failed, because an agent may have evaded them.

@@ -14,10 +14,11 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, DurationMs, Elapsed, EventIndex, JobId, LeaseId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of results per job and verifier that are rechecked if the verifier is discredited. Older ones are
-/// forgotten.
+/// Maximum number of results, per job and checking agent, that are remembered as confirmed by that agent alone. They
+/// are checked again if that agent is discredited. Beyond this number, the oldest are forgotten.
 const CONFIRMATIONS_MAX: u64 = 1024;
-/// After this many attempts at a check, one that is handed back counts as unanswered.
+/// An agent that hands a spot check back unstarted is normally not counted as having been asked. After this many
+/// attempts at the check, it counts as having failed to answer.
 const EXCUSED_ATTEMPTS_MAX: AttemptNumber = 32;
 
 /// A shard's result that its agent has signed, and so cannot withdraw.
@@ -65,16 +66,17 @@ pub struct SpotCheck {
     pub answers: Vec<SignedResult>,
     /// The shard's last attempt number.
     pub attempt: AttemptNumber,
-    /// Whether only an anchor or another provider can confirm the result, and the job waits for one.
+    /// Whether the job has to wait until the result is confirmed, either by an agent of another provider or by an agent
+    /// that the operator trusts (an anchor).
     pub is_required: bool,
-    /// The agents that were assigned the check. An anchor that did not respond is asked twice, and so is any agent if
-    /// the check is required.
+    /// The agents that were assigned the check, once for each assignment. An agent that did not respond is asked a
+    /// second time if the operator trusts it (an anchor), or if the check is required.
     pub asked: Vec<AgentId>,
     /// When the check can be assigned, or `None` while an agent is working on it.
     pub ready_at: Option<Elapsed>,
     /// The event that last made the check ready.
     pub origin: EventIndex,
-    /// Whether the check should go to an anchor if one is available.
+    /// Whether the check should go to an agent that the operator trusts (an anchor), if one is available.
     pub by_anchor: bool,
     /// Seeds the choice of agents.
     pub seed: u32,
@@ -101,7 +103,7 @@ impl SpotCheck {
         Candidate { result: self.result, last_attempt: self.attempt, is_required: self.is_required }
     }
 
-    /// Returns the answers that match the result.
+    /// Returns the other agents' results that match the result that is being checked.
     pub fn confirmations(&self) -> impl Iterator<Item = &SignedResult> {
         self.answers.iter().filter(|answer| answer.digest == self.result.digest)
     }
@@ -112,7 +114,7 @@ impl SpotCheck {
     }
 }
 
-/// The samplers and open spot checks of all unfinished jobs.
+/// The open spot checks of all unfinished jobs, and the state of the random sampling that chooses the results to check.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct SpotChecks {
     samplers: CowMap<(JobId, AgentId), Sampler>,
@@ -121,11 +123,13 @@ pub struct SpotChecks {
     open_counts: CowMap<AgentId, u32>,
     /// The open checks that no agent is working on, by the time at which they are ready.
     waiting: CowSet<(Elapsed, JobId, ShardIndex)>,
-    /// Results that a single agent confirmed, by that verifier and in the order of confirmation.
+    /// The results that only one agent has confirmed, by job and by that agent, in the order of confirmation. They are
+    /// checked again if that agent is discredited.
     #[serde(rename = "witnessed")]
     sole_confirmations: CowMap<(JobId, AgentId), CowMap<u64, Candidate>>,
-    /// Results that later work reads, and that no anchor or other provider has confirmed. If that work fails, they are
-    /// checked. Each also has an entry in an accumulator, so the project's quota bounds their number.
+    /// Results that later work reads, and that neither another provider nor an agent that the operator trusts has
+    /// confirmed. They are checked if that later work fails. Each also takes up memory in its job's aggregate of
+    /// results, so the project's quota on that memory bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
     #[serde(skip)]
     pending_work: PendingWork,
@@ -188,7 +192,8 @@ impl SpotChecks {
         !self.waiting.is_empty()
     }
 
-    /// Returns a [sample](CowMap::sample) of the checks that are ready to be assigned, and whether it leaves any out.
+    /// Returns a [sample](CowMap::sample) of the spot checks that are ready to be assigned. The boolean is true if the
+    /// sample leaves any out.
     pub(crate) fn ready(&self, at: Elapsed, count: usize, random: Random) -> (Vec<(JobId, ShardIndex)>, bool) {
         let (sample, is_partial) = self.waiting.sample(&(at, JobId(u64::MAX), 0), count, random);
         (sample.into_iter().map(|(_, job, shard)| (job, shard)).collect(), is_partial)
@@ -226,7 +231,8 @@ impl SpotChecks {
         &self.pending_work.answered
     }
 
-    /// Offers a result to its sampler with a weight of `percent`. The sampler may then choose it or an earlier one.
+    /// Enters a result into the random sampling of its agent's results in its job, with a weight of `percent`. This
+    /// result or an earlier one may then be chosen for a spot check.
     pub(crate) fn sample(&mut self, result: SignedResult, percent: u32, random: &mut Random) {
         // This is reservoir sampling. The sampler keeps one candidate, which each new result replaces in proportion to
         // its weight. The candidate is chosen whenever the weights add up to 100.
@@ -241,7 +247,8 @@ impl SpotChecks {
         }
     }
 
-    /// Chooses a result that has been offered to its sampler, and makes sure that it is chosen only once.
+    /// Chooses for a spot check a result that has already been entered into the random sampling, and makes sure that
+    /// the sampling does not choose it a second time.
     pub(crate) fn choose_once(&mut self, result: &SignedResult) {
         if self.pending_work.chosen.iter().any(|chosen| chosen.result.lease == result.lease) {
             return;
@@ -252,8 +259,8 @@ impl SpotChecks {
         }
     }
 
-    /// Empties a job's samplers at the end of a stage. Each one's candidate is chosen with the probability accumulated
-    /// so far.
+    /// Ends the random sampling of a job's results at the end of a stage. Each agent's current candidate is chosen for
+    /// a spot check with the probability that has accumulated so far.
     pub(crate) fn flush_samplers(&mut self, job: JobId, mut random: Random) {
         for (_, sampler) in self.samplers.take_of(job) {
             if random.below(100) < sampler.percent
@@ -281,7 +288,8 @@ impl SpotChecks {
         check.origin
     }
 
-    /// Lets another agent take over a check after `delay`. Returns the check, unless the attempt has been superseded.
+    /// Makes a spot check available to another agent after `delay`, because the given attempt at it has ended. Returns
+    /// the check, or `None` if it has been closed or has had a later attempt.
     pub(crate) fn reopen(
         &mut self,
         LeaseId { job, shard, attempt }: LeaseId,
@@ -299,7 +307,8 @@ impl SpotChecks {
         Some(check)
     }
 
-    /// Forgets that the agent of an attempt was asked, because it has had no fair chance to answer.
+    /// Forgets that an agent was asked to carry out a spot check, because it has had no fair chance to answer. `lease`
+    /// is that agent's attempt at the check.
     pub(crate) fn excuse(&mut self, lease: LeaseId) {
         if let Some(check) = self.open.get_mut(&(lease.job, lease.shard))
             && check.attempt == lease.attempt
@@ -361,7 +370,8 @@ impl SpotChecks {
         self.unconfirmed.remove(&(job, shard))
     }
 
-    /// Remembers a confirmed result that rests on a single verifier, in case that verifier is discredited later.
+    /// If exactly one agent has confirmed a spot check's result, remembers that, so that the result can be checked
+    /// again if that agent is discredited later.
     pub(crate) fn record_verifier(&mut self, check: &SpotCheck) {
         let mut verifiers = check.confirmations();
         // The pattern matches only if there is exactly one confirmation.
@@ -375,7 +385,7 @@ impl SpotChecks {
         }
     }
 
-    /// Removes and returns the results that rest on `verifier` alone.
+    /// Removes and returns, for each job, the results that only the agent `verifier` has confirmed.
     pub(crate) fn take_confirmed_by(&mut self, verifier: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
         let jobs: Vec<JobId> =
             self.sole_confirmations.keys().filter(|(_, by)| *by == verifier).map(|(job, _)| *job).collect();

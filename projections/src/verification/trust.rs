@@ -54,8 +54,8 @@ impl Reputation {
         matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
     }
 
-    /// Returns whether none of the agent's earnings may be released. A removed agent has forfeited them if it was at
-    /// fault.
+    /// Returns whether none of the agent's held earnings may be released, which is the case while it is quarantined. A
+    /// removed agent's earnings are not frozen, because it has already forfeited them if it was at fault.
     pub fn is_holdback_frozen(&self) -> bool {
         self.trust_level == TrustLevel::Quarantined
     }
@@ -93,11 +93,11 @@ pub struct Trust {
     strikes: CowMap<ProviderId, u32>,
     /// The `provider.suspended` event of each provider whose agents get no work.
     suspensions: CowMap<ProviderId, EventIndex>,
-    /// The last verdict against each agent. Entries outlive their agents, because a verdict flags finished jobs however
-    /// old they are.
+    /// The last event that found each agent to be wrong or dishonest. Entries outlive their agents, because such a
+    /// finding flags the agent's finished jobs however old they are.
     verdicts: CowMap<AgentId, EventIndex>,
-    /// Shards that decide whether an agent is to blame for many failures or for an invalid result, mapped to that agent
-    /// and the reason to quarantine it.
+    /// Shards whose next result will show whether an agent is to blame for repeated failures or for an invalid result.
+    /// Each is mapped to that agent, and to the reason for quarantining it.
     ///
     /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
     /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
@@ -143,13 +143,14 @@ impl Trust {
         self.suspensions.get(&provider).copied()
     }
 
-    /// Returns the last event that proved a result of an agent wrong, in which an anchor refuted one, or in which an
-    /// operator removed it as dishonest. The agent may have been forgotten.
+    /// Returns the last event that found an agent wrong: one of its results was proven wrong or was contradicted by an
+    /// agent that the operator trusts, or an operator removed it as dishonest. This also works for an agent that has
+    /// been forgotten.
     pub fn last_verdict(&self, id: AgentId) -> Option<EventIndex> {
         self.verdicts.get(&id).copied()
     }
 
-    /// Returns the last verdict against each agent that has had one.
+    /// Returns each agent that has ever been found wrong or dishonest, with the last event that found so.
     pub(super) fn verdicts(&self) -> impl Iterator<Item = (&AgentId, &EventIndex)> {
         self.verdicts.iter()
     }
@@ -208,7 +209,8 @@ impl Trust {
         self.reputations.insert(id, new);
     }
 
-    /// Records the proof that an agent's result was wrong, which is a verdict and a strike against its provider.
+    /// Records the proof that an agent's result was wrong. The agent forfeits its held earnings, and the count of its
+    /// provider's agents that were proven wrong is updated.
     pub(crate) fn record_proof(&mut self, e: &AgentProvenWrong, provider: ProviderId, index: EventIndex) {
         self.strikes.insert(provider, e.strike);
         self.record_verdict(e.agent, index);
@@ -216,8 +218,8 @@ impl Trust {
         self.pending_work.proof = Some((index, ShardId { job: e.job, shard: e.shard }));
     }
 
-    /// Records that an event shows a result of an agent to be wrong. The agent forfeits its holdback, and the finished
-    /// jobs with its unchecked results count as recalled from now on.
+    /// Records that the event at `index` shows a result of an agent to be wrong. The agent forfeits its held earnings,
+    /// and the finished jobs with its unchecked results are reported as doubtful from now on.
     pub(crate) fn record_verdict(&mut self, id: AgentId, index: EventIndex) {
         self.verdicts.insert(id, index);
         self.pending_work.forfeits.push(id);
@@ -245,8 +247,8 @@ impl Trust {
         reputation.doublings = reputation.doublings.saturating_add(1);
     }
 
-    /// Counts a failure. Every `rerun_after` consecutive ones, the failed shard becomes a rerun: if it then succeeds
-    /// elsewhere, the agent is to blame.
+    /// Counts an agent's failure at a shard. After every `rerun_after` consecutive failures, that shard is used as a
+    /// test: if it then succeeds elsewhere, the agent is to blame.
     pub(crate) fn record_failure(&mut self, id: AgentId, shard: (JobId, ShardIndex), rerun_after: u32) {
         let reputation = self.reputation_mut(id);
         reputation.failures_in_row = reputation.failures_in_row.saturating_add(1);
@@ -267,8 +269,8 @@ impl Trust {
         }
     }
 
-    /// Records that the event at `index` shows a shard to be computable. If the shard was a rerun, the agent that
-    /// failed it is to blame.
+    /// Records that the event at `index` shows that a shard can be computed. If the shard was being used to test an
+    /// agent that had failed it, that agent is to blame.
     pub(crate) fn resolve_rerun(&mut self, job: JobId, shard: ShardIndex, index: EventIndex) {
         if let Some((agent, reason)) = self.reruns.remove(&(job, shard)) {
             self.pending_work.failing.insert(agent, (index, reason));

@@ -1,4 +1,5 @@
-//! The batch that is being applied: its position, its salt, its encoded events and its output.
+//! The event batch that is being applied: its position in the log, its random seed (salt), its encoded events, and its
+//! changes to the records on disk.
 
 use super::RetiredChange;
 use crate::ledger::Entry;
@@ -7,7 +8,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{Digest, Event, EventIndex, JobId, ProjectId, codec};
 
-/// What applying an event reveals beyond its bytes. Exports include it.
+/// What applying an event reveals that the event itself does not contain, such as its project, its causes and its
+/// ledger entries. Exports of the log include this.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EventMetadata {
     pub project: Option<ProjectId>,
@@ -21,10 +23,11 @@ pub struct EventMetadata {
     pub entries: Vec<Entry>,
 }
 
-/// The batch that is being applied. What its events leave for its decisions to do is in the subsystems' pending work.
+/// The event batch that is being applied. Work that its events leave for its decisions is not stored here, but in each
+/// subsystem.
 ///
-/// Invariant: it is a function of the state at the start of the batch and of its events so far, except for
-/// `current_job`, which the sequencer also sets before it admits a fact. No rule reads that.
+/// Invariant: this value depends only on the state at the start of the batch and on the batch's events so far. The
+/// exception is `current_job`, which the leader also sets before it admits a fact, and which no rule reads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CurrentBatch {
     salt: [u8; 32],
@@ -33,7 +36,8 @@ pub(crate) struct CurrentBatch {
     pub metadata: EventMetadata,
     /// The job that `admit` or `apply` worked on last, and at which event. It is the suspect if they panic.
     pub current_job: Option<(EventIndex, JobId)>,
-    /// What the batch changes in the projection of retired jobs. The rules never read it.
+    /// The batch's changes to the records that each node keeps on disk, outside the replicated state, such as finished
+    /// jobs and task outcomes. The rules never read this.
     pub retired_changes: Vec<RetiredChange>,
 
     /// The events so far, each encoded after 32 spare bytes.
@@ -89,8 +93,8 @@ impl CurrentBatch {
         u64::from_le_bytes(*self.salt.first_chunk().expect("the salt has 32 bytes"))
     }
 
-    /// Returns random numbers for the current event. They derive from the leader's salt, which no agent knows when it
-    /// signs.
+    /// Returns a random number generator for the current event. It is seeded from the random salt that the leader chose
+    /// for this batch, so an agent cannot predict the numbers when it signs its results.
     pub fn random(&self) -> Random {
         let seed = blake3::keyed_hash(&self.salt, &self.index.0.to_le_bytes());
         Random(u64::from_le_bytes(*seed.as_bytes().first_chunk().expect("a hash has 32 bytes")))

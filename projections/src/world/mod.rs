@@ -113,7 +113,8 @@ impl World {
         }
     }
 
-    /// Returns both clocks of the last batch.
+    /// Returns the time of the last event batch on both clocks: the date, and the elapsed time that never goes
+    /// backwards.
     pub fn clocks(&self) -> Clocks {
         self.cluster.timeline().now()
     }
@@ -140,7 +141,8 @@ impl World {
         self.verification.trust_mut().clear_pending_work();
     }
 
-    /// Asserts that the batch's decisions have settled all pending work that cannot wait for the next batch.
+    /// Asserts that the decisions of this event batch have done all of the follow-up work that its events called for
+    /// and that cannot wait for the next batch, such as requeueing shards whose leases have ended.
     pub(crate) fn assert_settled(&self) {
         self.scheduler.assert_settled();
         self.aggregation.chains().assert_settled();

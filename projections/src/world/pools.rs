@@ -1,4 +1,5 @@
-//! What a pool's next machine could run. The scheduler's own matching decides that, given the agent to expect.
+//! Predicts which shards a pool's next machine could run, by applying the scheduler's matching to the agent that the
+//! pool is expected to start.
 //!
 //! A *pool* is a provider's source of agents, and its *engine*, such as Slurm, starts its machines. A *sample*
 //! describes a machine that the pool may start, either as one of its agents has offered it or as assumed from its
@@ -16,7 +17,8 @@ use alloc::{format, vec};
 use forge_event::{Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, Gpus, PoolPolled, ProjectId, limits};
 
 impl World {
-    /// Returns the machines that a pool may start for a demand, most likely first.
+    /// Returns descriptions of the machines that a pool may start and that would meet a shard's requirements
+    /// (`demand`), most likely first.
     pub(crate) fn samples_for<'p>(&self, pool: &'p Pool, demand: &Demand) -> Vec<Cow<'p, Sample>> {
         let is_unsuitable =
             pool.state() == PoolState::Stopped || self.verification.trust().suspension(pool.provider).is_some();
@@ -73,9 +75,11 @@ impl World {
         self.have_agreed(pool.provider, &pool.spec.commands, project)
     }
 
-    /// Returns a project name that a poll adds to its pool, if no project of that name has allowed the pool's provider.
+    /// Returns a project that a poll newly lists among those that its pool serves, if no project of that name has
+    /// allowed the pool's provider to run its tasks.
     ///
-    /// Existing entries are exempt, so that one project cannot stop a shared pool by withdrawing its consent.
+    /// Projects that the pool lists already are not checked, so that one project cannot stop a shared pool by
+    /// withdrawing its consent.
     pub fn unmatched_project<'p>(&self, poll: &'p PoolPolled) -> Option<&'p String> {
         let pools = self.agents.pools();
         let existing = pools.named(poll.provider, &poll.name).map(|id| &pools[id].spec.commands.projects);
@@ -94,8 +98,8 @@ impl World {
         })
     }
 
-    /// Returns the machines that an engine still lists although they have ended. None of them is at work, or ever will
-    /// be.
+    /// Returns the machines that a pool should cancel: those that its engine, such as Slurm, still lists although the
+    /// hub considers them ended. None of them has work, or will ever get any.
     pub fn machines_to_cancel(&self, poll: &PoolPolled) -> BTreeSet<EventIndex> {
         let pools = self.agents.pools();
         let Some(id) = pools.named(poll.provider, &poll.name) else { return BTreeSet::new() };
@@ -119,7 +123,8 @@ fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
     pool.spec.gpu.is_some() && demand.required.gpu.is_none()
 }
 
-/// Returns the best machine for a demand that a pool's settings allow.
+/// Returns a description of the most suitable machine that a pool's settings would allow it to start for a shard's
+/// requirements.
 ///
 /// Whatever the settings leave open is assumed to be just what the demand asks for, or unlimited.
 fn best_allowed(pool: &Pool, Demand { required, .. }: &Demand, now: Elapsed) -> Sample {

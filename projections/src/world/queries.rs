@@ -21,19 +21,20 @@ use forge_event::{
     ProjectId, ProjectRef, ProviderId, ProviderRef, ShardIndex,
 };
 
-/// The memory of all projects' accumulators.
+/// The memory that all projects use for accumulators, the running aggregates of their jobs' results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AccumulatorUsage {
     pub accumulator_count: u64,
     /// Actual use on this node, which may differ from that on others.
     pub used_bytes: u64,
-    /// The sum of the upper bounds, which count against quotas.
+    /// The sum of the accumulators' upper bounds on their size, which is what counts against the projects' quotas.
     pub charged_bytes: u64,
     /// The largest `charged_bytes` of any one project.
     pub charged_bytes_max: u64,
 }
 
-/// A range of cells of a shard: those of a checkpoint, or those that remain after one.
+/// A part of a shard, as a range of its cells (its smallest units of work): either the cells that a checkpoint covers,
+/// or those that remain after a checkpoint.
 pub struct ShardPart<'w> {
     reducer: &'w dyn Reducer,
     spec: &'w [u8],
@@ -80,7 +81,8 @@ impl World {
         if invite.spent.is_some() { Err(Rejection::EnrolmentSpent) } else { Ok(()) }
     }
 
-    /// Returns whether a lease or a job's deadline is running, so that it matters how long a leader has been at work.
+    /// Returns whether any lease or job deadline is counting down. Only then does it matter to the rules for how long
+    /// the cluster has had a working leader.
     pub fn has_running_timers(&self) -> bool {
         self.scheduler.leases().next_deadline().is_some() || self.jobs.next_deadline(self.cluster.timeline()).is_some()
     }
@@ -134,7 +136,8 @@ impl World {
         self.have_agreed(agent.provider, &agent.capabilities.commands, project)
     }
 
-    /// Returns whether a provider's `given` consent lists a project, and that project allows the provider.
+    /// Returns whether a provider and a project have both agreed that the provider's agents run the project's tasks:
+    /// the agents' permissions (`given`) list the project, and the project allows the provider.
     pub(super) fn have_agreed(&self, provider: ProviderId, given: &CommandConsent, project: ProjectId) -> bool {
         self.tenants.project(project).is_some_and(|record| given.allows(project, &record.name))
             && self.scheduler.fleet().allowed_providers(project).any(|allowed| allowed == provider)
@@ -152,11 +155,10 @@ impl World {
         cpu_ms
     }
 
-    /// Estimates how many more leases of a job have to end, including the live ones, and the turnaround of each in ms.
+    /// Estimates the work that a job has left. Returns the number of leases that still have to end, including the
+    /// running ones, and the time in ms from each lease's assignment to the acceptance of its result.
     ///
-    /// A batch of calls is one lease, so the turnaround must not be multiplied by a number of tasks.
-    ///
-    /// The turnaround is the time from a lease's assignment to the acceptance of its result.
+    /// A batch of Python calls is one lease, so that time must not be multiplied by a number of tasks.
     pub fn remaining_leases(&self, id: JobId, job: &Job) -> (u64, u64) {
         let batch_size = u64::from(job.batch_size().max(1));
         let count = job.shard_count.saturating_sub(job.accepted_count).div_ceil(batch_size);
@@ -292,8 +294,8 @@ impl World {
         self.remaining_cells(job, shard, adapters).map(|(stage, cells)| ShardPart::new(stage, shard, cells))
     }
 
-    /// Returns the digest of the [`Question`] that a live lease puts to its agent, or `None` if the shard or its
-    /// job has finished. The answer is then rejected anyway.
+    /// Returns the digest of the assignment (the [`Question`]) under a live lease, which the agent signs together with
+    /// its result. Returns `None` if the shard or its job has finished, in which case the result is rejected anyway.
     pub fn question(&self, lease: LeaseId, adapters: &dyn Adapters) -> Option<Digest> {
         let job = self.jobs.unfinished(lease.job)?;
         let JobSubmitted { ref kind, adapter_version, .. } = *job.submitted;

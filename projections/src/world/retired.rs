@@ -10,7 +10,8 @@ use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, EventIndex, JobChange, JobId, ShardIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Everything that the state knew about a job when it retired. Only its name and labels can change afterwards.
+/// The record on disk of a finished job that has left the replicated state (has *retired*). It has everything that the
+/// state knew about the job at that time. Only the job's name and labels can change afterwards.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct RetiredJob {
     pub id: JobId,
@@ -42,9 +43,9 @@ impl RetiredJob {
     }
 }
 
-/// A blob that a task has uploaded, or that an addition has brought along.
+/// The record on disk of a blob that a task has uploaded, or that came with tasks that were added to an open job.
 ///
-/// It exists while [`TaskBlobs`](crate::tenants::TaskBlobs) has its job as a source.
+/// The blob exists for as long as [`TaskBlobs`](crate::tenants::TaskBlobs) has a total for its job.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskBlob {
     pub digest: Digest,
@@ -54,7 +55,8 @@ pub struct TaskBlob {
     pub recorded: EventIndex,
     /// Whether only the job's own tasks may read the blob. See [`forge_event::BlobRecorded::is_private`].
     pub is_private: bool,
-    /// Whether the blob is an attempt's upload, or a pack. Each has its own record, so that none can remove another.
+    /// Whether the blob came from agents, as one attempt's upload or as a bundle of many tasks' small outputs. Each
+    /// such upload has its own record, so that removing one leaves other uploads of the same contents in place.
     pub is_from_agent: bool,
     /// The task whose attempt has uploaded the blob, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -64,16 +66,19 @@ pub struct TaskBlob {
     pub agent: Option<AgentId>,
 }
 
-/// A change to the projection of retired jobs.
+/// A change to the records that each node keeps on disk, outside the replicated state: finished jobs, task outcomes,
+/// attempts and the blobs of tasks.
 #[derive(Clone, Debug)]
 pub enum RetiredChange {
     Add(Arc<RetiredJob>),
     /// Changes the record of a job, if it is there.
     Relabel(Relabelling),
-    /// Adds rows of one job, in the order of [`TaskRow::sequence`]. Each replaces any earlier row of its task.
+    /// Adds the final outcomes (rows) of some of one job's tasks, in the order of [`TaskRow::sequence`]. Each replaces
+    /// any earlier row of its task.
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
-    /// Keeps the blobs of `source` for as long as `job`, which starts from checkpoints among them.
+    /// Keeps the blobs of the job `source` for as long as `job` exists, because `job` resumes from checkpoints among
+    /// them.
     AddSource {
         job: JobId,
         source: JobId,
@@ -93,12 +98,14 @@ impl World {
         self.jobs.has_records_on_disk() || !self.tenants.blobs().of_tasks().is_empty()
     }
 
-    /// Returns what the last batch changed in the projection of retired jobs, in order.
+    /// Returns, in order, the changes that the last event batch made to the records on disk, such as finished jobs and
+    /// task outcomes.
     pub fn retired_changes(&self) -> &[RetiredChange] {
         &self.batch.retired_changes
     }
 
-    /// Records the new head in the jobs that the last batch has finished, including those that it has retired at once.
+    /// Records the current position of the log (its head) in each job that the last event batch has finished, including
+    /// the jobs that the same batch has moved to disk.
     ///
     /// The *head* identifies the log up to the end of that batch, so it is not yet known when a job finishes.
     pub(crate) fn record_endings(&mut self) {
@@ -118,7 +125,8 @@ impl World {
         }
     }
 
-    /// Puts a retired job back, so that queries treat it like any other finished job.
+    /// Puts a finished job that has been moved to disk back into the state, so that queries treat it like any other
+    /// finished job.
     ///
     /// This is only for a reader's private copy. The state no longer follows from the log, so it must not be folded.
     pub fn reinstate(&mut self, RetiredJob { id, job, checks, .. }: RetiredJob) {

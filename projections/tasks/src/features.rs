@@ -1,7 +1,8 @@
 //! The task options that an agent has to know before it gets a job that sets them.
 //!
-//! They are derived from the descriptions of the specs, so a new optional field is advertised and matched as soon as it
-//! is declared. Its default has to mean what agents did before it existed.
+//! Such an option is called a *feature*. Features are derived from the descriptions of the specs, so a new optional
+//! field is advertised and matched as soon as it is declared. The field's default has to mean what agents did before
+//! the field existed.
 //!
 //! A feature names a field and not its values, so a released field never accepts more values: add a field for them.
 //! `tests/golden/task-values.txt` pins what each field accepts.

@@ -347,7 +347,9 @@ fn agent_classes_are_limited_for_each_provider() {
     };
     hub.batch((0..256).map(|number| joined(&hub, agents[number], number)).collect()).unwrap();
     let mut join = |agent, region| hub.batch(vec![joined(&hub, agent, region)]).map(drop).map_err(|e| e.to_string());
-    let rejected = Err(format!("provider {full} already has 256 agent classes"));
+    let rejected = Err(format!(
+        "provider {full} already has 256 agent classes (distinct sets of capabilities), which is the limit"
+    ));
     assert_eq!(join(agents[256], 256), rejected);
     assert_eq!(join(outsider, 256), Ok(()));
     assert_eq!(join(agents[256], 0), Ok(()), "the class exists");

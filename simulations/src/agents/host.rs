@@ -146,8 +146,8 @@ impl SimHost {
             };
             let done_at = duration_ms.map(|ms| after_ms(fetch_ms + ms));
             let lease = assign.lease;
-            let is_set_aside = fetch_ms >= BUILD_MS_MIN
-                && assign.task.as_ref().is_some_and(|terms| forge_event::is_set_aside_by_build(lease, terms.attempt));
+            let is_parked = fetch_ms >= BUILD_MS_MIN
+                && assign.task.as_ref().is_some_and(|terms| forge_event::is_parked_by_build(lease, terms.attempt));
             let awaits_start_in_place = program::runs_in_place(&assign, &self.agent);
             let started = after_ms(fetch_ms);
             let shard = Shard {
@@ -160,7 +160,7 @@ impl SimHost {
                 transferring: None,
             };
             self.running.insert(lease, shard);
-            if is_set_aside {
+            if is_parked {
                 self.stop(lease);
                 self.building.insert(lease, after_ms(fetch_ms));
             }

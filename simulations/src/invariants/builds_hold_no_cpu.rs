@@ -4,7 +4,7 @@
 //! The agent gets no more tasks of a job whose software it is building.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{AgentId, Event, LeaseId, Phase, Resources, is_set_aside_by_build};
+use forge_event::{AgentId, Event, LeaseId, Phase, Resources, is_parked_by_build};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -27,9 +27,7 @@ impl Invariant for BuildsHoldNoCpu {
             let mut build_counts = BTreeMap::new();
             for grant in scheduler.leases().of(agent) {
                 for lease in grant.leases() {
-                    if scheduler.attempts().phase(lease) == Phase::Building
-                        && is_set_aside_by_build(lease, grant.number)
-                    {
+                    if scheduler.attempts().phase(lease) == Phase::Building && is_parked_by_build(lease, grant.number) {
                         self.building.insert((agent, lease));
                         let memory_bytes =
                             scheduler.attempts().observed(lease).and_then(|seen| seen.build_memory_bytes);

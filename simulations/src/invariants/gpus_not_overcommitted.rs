@@ -41,7 +41,7 @@ impl Invariant for GpusNotOvercommitted {
                     ensure(numbers.len() == count && exist, || {
                         format!("{} needs {count} of the GPUs of {agent}, but has {numbers:?}", grant.job)
                     })?;
-                    let holding = grant.leases().filter(|lease| count > 0 && !grant.set_aside.contains(lease.shard));
+                    let holding = grant.leases().filter(|lease| count > 0 && !grant.parked.contains(lease.shard));
                     reserved.extend(holding.map(|lease| ((agent, lease), grant.gpus)));
                 }
                 for (key @ (agent, lease), gpus) in &reserved {

@@ -84,7 +84,7 @@ impl ResourcesWithinCapacity {
     fn check_reservations(&mut self, world: &World) -> Result<(), String> {
         for (agent, leases) in &mut self.reserving {
             leases.retain(|lease| {
-                world.scheduler.leases().holds(*agent, *lease) && !world.scheduler.is_set_aside(*agent, *lease)
+                world.scheduler.leases().holds(*agent, *lease) && !world.scheduler.is_parked(*agent, *lease)
             });
         }
         self.reserving.iter().try_for_each(|(agent, leases)| self.check(*agent, leases, "has reservations for"))

@@ -47,7 +47,7 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     assert_eq!(browser.get(&format!("{path}/tasks/0/file?path=../../../../keys")).await.status, 404);
 
     let past = browser.get(&format!("{path}?at={}", job.finished(&client).await["updated_index"])).await;
-    assert!(past.status == 200 && past.text.contains("Individual tasks have no history"), "{}", past.text);
+    assert!(past.status == 200 && past.text.contains("Individual tasks cannot be shown as of a past"), "{}", past.text);
 
     let form = "failed_only=true&memory_bytes=0.125&time_limit=2h";
     let retry = browser.send(Method::POST, &format!("{path}/retry"), &[("origin", &*client.url)], form).await;

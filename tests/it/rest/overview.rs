@@ -92,7 +92,7 @@ async fn only_the_dishonest_agents_attempts_are_called_wrong() {
 
     let page = Browser::log_in(&client).await.get(&format!("/jobs/{}", job.id)).await.text;
     let notice = section(&page, "wrong-results");
-    assert!(notice.contains("shady") && notice.contains("It has been removed"), "{notice}");
+    assert!(notice.contains("shady") && notice.contains("The agent has been removed"), "{notice}");
     assert!(section(&page, "timeline").contains(">Wrong<"), "{page}");
 }
 

@@ -30,7 +30,8 @@ impl<F: Into<Fault>> From<F> for Stop {
     }
 }
 
-/// A kernel's interface to its agent.
+/// The services that an agent provides to a kernel, the code that computes a built-in kind's shard: progress reports,
+/// cancellation, blobs and checkpoints.
 pub trait Host {
     /// Reports that `done` of `total` steps are complete, in any unit. A kernel must call this every few milliseconds.
     ///
@@ -71,7 +72,8 @@ pub trait Host {
         false
     }
 
-    /// Sends the result of the first `cells_done` cells, so that another agent can resume from there.
+    /// Sends the hub the result of the shard's first `cells_done` units of work, so that another agent can resume from
+    /// there.
     fn checkpoint(&mut self, _cells_done: u64, _result: Vec<u8>) {}
 }
 

@@ -1,4 +1,5 @@
-//! Kernels compute shards. Only agents and tests depend on this crate; the hub does not.
+//! The kernels: the code that computes the shards of the built-in numerical kinds of job. Only agents and tests depend
+//! on this crate; the hub does not.
 //!
 //! Kernels are pure: a payload goes in, a result comes out, and blobs are accessed through [`host::Host`]. Specs, plans,
 //! checks, reductions and the shared wire formats are in `forge-adapters`.

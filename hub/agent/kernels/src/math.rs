@@ -63,7 +63,7 @@ const LN_2_HIGH: f64 = 0.693_147_180_369_123_8;
 const LN_2_LOW: f64 = 1.908_214_929_270_587_7e-10;
 
 // Chebyshev approximations, lowest power first, computed with `mpmath.chebyfit`.
-/// (eʳ − 1 − r)/r² for |r| ≤ ln(2)/2.
+/// The coefficients of a polynomial that approximates (eʳ − 1 − r)/r² for |r| ≤ ln(2)/2.
 const EXP: [f64; 10] = [
     0.5000000000000001,
     0.16666666666666669,

@@ -11,7 +11,8 @@ const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
 const ROUNDS: usize = 10;
 const LOW: u64 = 0xffff_ffff;
 
-/// The random words of one seed and stream.
+/// A Philox random number generator for one seed and stream. It is counter-based, so the random bits at any position
+/// can be computed directly.
 #[derive(Clone, Copy, Debug)]
 pub struct Generator {
     round_keys: [[u64; 2]; ROUNDS],
@@ -46,7 +47,8 @@ impl Generator {
         self.block(position).map(uniform)
     }
 
-    /// Writes the low and the high words of consecutive positions, starting at `first`.
+    /// Generates the 128 random bits of each consecutive position from `first` on. Their low 64 bits are written to
+    /// `low`, and their high 64 bits to `high`.
     pub fn fill(&self, simd: Simd, first: u64, low: &mut [u64], high: &mut [u64]) {
         vectorized!(simd, {
             let generator = *self;
@@ -59,7 +61,8 @@ impl Generator {
     }
 }
 
-/// Maps a word to (0, 1), as the midpoint of one of 2⁵² equal subintervals. `1 − u` is another such midpoint.
+/// Converts 64 random bits to a uniform variate u in (0, 1), the midpoint of one of 2⁵² equal subintervals. `1 − u` is
+/// then also such a midpoint, which antithetic sampling relies on.
 #[inline(always)]
 pub fn uniform(word: u64) -> f64 {
     f64::from_bits(1f64.to_bits() | word >> 12) - (1.0 - f64::EPSILON / 2.0)

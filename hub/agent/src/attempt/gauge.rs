@@ -4,7 +4,8 @@ use forge_event::{DurationMs, LeaseId};
 use forge_protocol::TaskSample;
 use std::time::Duration;
 
-/// CPU time is counted in steps of 10 ms, so a rate over a shorter period would mostly be noise.
+/// The shortest period over which a task's CPU usage is averaged. CPU time is counted in steps of 10 ms, so a rate over
+/// a shorter period would mostly be noise.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 
 /// A program's total and recent resource usage. Times count from its start.

@@ -1,4 +1,4 @@
-//! The first and the last bytes that a task has printed.
+//! Captures a task's stdout and stderr. If a task prints more than the limit, the first and the last bytes are kept.
 
 use crate::machine::disk;
 use forge_contract::adapter::Fault;
@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// A log that keeps more than this moves from memory to an unnamed file.
+/// The most bytes of a task's stdout or stderr that are kept in memory. A larger log is moved to a temporary file.
 const MEMORY_BYTES_MAX: u64 = 1 << 20;
 
 /// A task's standard output and standard error. Clones share them.
@@ -30,7 +30,8 @@ impl Logs {
     }
 }
 
-/// One stream of a task. Half of its limit is for the first bytes, and the rest is a ring buffer of the latest ones.
+/// The captured stdout or stderr of a task. Half of the size limit is for the first bytes that the task printed, and
+/// the other half is a ring buffer of the latest bytes.
 #[derive(Debug)]
 pub struct Log {
     head_bytes: u64,
@@ -70,12 +71,14 @@ impl Log {
         Digest(self.state().hasher.finalize().into())
     }
 
-    /// Returns the offsets of the bytes that were not kept.
+    /// Returns the range of offsets in the middle of the output that was dropped to stay within the size limit. The
+    /// range is empty if nothing was dropped.
     pub fn omitted(&self) -> Range<u64> {
         self.omitted_of(self.written())
     }
 
-    /// Returns the offsets of the bytes that are not kept once the program has written this many.
+    /// Returns the range of offsets that has been dropped from the middle of the log once the program has printed
+    /// `written` bytes.
     fn omitted_of(&self, written: u64) -> Range<u64> {
         let end = written.saturating_sub(self.tail_bytes);
         if end > self.head_bytes { self.head_bytes..end } else { 0..0 }
@@ -93,10 +96,10 @@ impl Log {
         (position, contiguous.min(length as u64) as usize)
     }
 
-    /// Adds what the program has written.
+    /// Appends bytes that the program has printed to the log.
     ///
     /// # Errors
-    /// `scratch_unwritable`.
+    /// `scratch_unwritable` if the log's temporary file cannot be written.
     pub fn append(&self, mut bytes: &[u8]) -> Result<(), Fault> {
         let mut state = self.state();
         state.hasher.update(bytes);
@@ -113,7 +116,7 @@ impl Log {
     /// Returns the next part of the log from `offset` on. A part has a limited size, and ends where bytes were omitted.
     ///
     /// # Errors
-    /// `scratch_unreadable`.
+    /// `scratch_unreadable` if the log's temporary file cannot be read.
     pub fn read(&self, offset: u64) -> Result<LogPart, Fault> {
         let state = self.state();
         let range = part_at(offset, &self.omitted_of(state.written), state.written);
@@ -122,7 +125,9 @@ impl Log {
         while filled < bytes.len() {
             let (position, count) = self.locate(range.start + filled as u64, bytes.len() - filled);
             let read = state.read_at(&mut bytes[filled..filled + count], position);
-            read.map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("the task's log: {error}")))?;
+            read.map_err(|error| {
+                Fault::new(FailureCode::ScratchUnreadable, format!("cannot read the task's log: {error}"))
+            })?;
             filled += count;
         }
         Ok(LogPart { offset: range.start, bytes, written: state.written })

@@ -33,7 +33,8 @@ impl Mask {
         Mask { secrets, ..Mask::default() }
     }
 
-    /// Returns a mask for another stream, with an asterisk for each byte, so that a format with length prefixes stays valid.
+    /// Returns a new filter for the same secrets that replaces each byte of a secret with one asterisk. The data keeps
+    /// its length, so a format with length prefixes stays valid.
     pub fn of_same_length(&self) -> Mask {
         Mask { secrets: self.secrets.clone(), held: Vec::new(), keeps_length: true }
     }
@@ -43,12 +44,14 @@ impl Mask {
         self.secrets.is_empty()
     }
 
-    /// Masks a text that is not part of the stream.
+    /// Returns `text` with all secrets replaced by asterisks. The text is treated as complete, and does not affect the
+    /// stream that is being filtered.
     pub fn whole(&self, text: &[u8]) -> Vec<u8> {
         Mask { secrets: self.secrets.clone(), ..Mask::default() }.push(text, Chunk::Last)
     }
 
-    /// Takes the next part of the stream, and returns what can be shown. Nothing is held back if it `is_last`.
+    /// Takes the next bytes of the stream, and returns the output that is safe to show, with secrets replaced by
+    /// asterisks. Trailing bytes that could be the start of a secret are held back, unless `chunk` is `Chunk::Last`.
     pub fn push(&mut self, bytes: &[u8], chunk: Chunk) -> Vec<u8> {
         let is_last = chunk == Chunk::Last;
         let all = [&self.held, bytes].concat();

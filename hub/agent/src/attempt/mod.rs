@@ -1,4 +1,5 @@
-//! What an executor that runs a user's program shares with its agent: the lease, the logs and the output files.
+//! The state of a running attempt, which is shared between the agent and the executor that runs the user's program: the
+//! lease, the logs and the output files.
 //!
 //! Such an executor
 //!
@@ -33,21 +34,25 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The age from which an attempt's status is reported. Each reported phase costs an event, so short attempts have none.
+/// How old an attempt must be before the agent reports its phase, such as fetching or running, to the hub. Each
+/// reported phase adds an event to the log, so short attempts are not reported.
 pub(crate) const REPORTED_AGE_MIN: Duration = Duration::from_secs(1);
-/// When a program ends, its result is held back for its run time divided by this. A batch system may have stopped the
-/// program just before it signals the agent, and the delay lets the agent report that as an interruption.
+/// After a program ends, the agent waits for the program's run time divided by this number before it reports the
+/// result. A batch system such as Slurm may signal the program just before it signals the agent. The delay lets the
+/// agent notice that, and report an interruption instead of the program's exit.
 const HOLD_DIVISOR: u32 = 50;
 const HOLD: std::ops::Range<Duration> = Duration::from_millis(2)..Duration::from_secs(1);
-/// Limits the grace period of a task that has lost its lease, because nobody pays for it or counts its CPUs. A task
-/// that saves a checkpoint may take as long as it has run, which is the work that would otherwise be lost.
+/// The most time that a task gets to exit after it has lost its lease. It is short because nobody pays for this time,
+/// and the hub regards the task's CPUs as free. A task that is saving a checkpoint may take longer, up to the time that
+/// it has already run, since that work would otherwise be lost.
 const REVOKED_GRACE_MAX: Duration = Duration::from_secs(10);
 const SIGTERM: u8 = 15;
 
-/// The names and values of the variables that identify an attempt to its program.
+/// The environment variables, as (name, value), that tell a task's program its job ID and its attempt number.
 pub type Identity = [(&'static str, String); 2];
 
-/// A running shard. A [`Host`] provides it as its [extension](Host::extension).
+/// The state of one running attempt at a shard, shared between the agent and the executor that runs it: its lease,
+/// logs, outputs and progress. An executor gets it from `AgentHost::attempt`.
 #[derive(Debug)]
 pub struct Attempt {
     lease: LeaseId,
@@ -62,7 +67,9 @@ pub struct Attempt {
     shutdown: Shutdown,
     created: Instant,
     state: Mutex<RunState>,
-    /// Whether the program may start. The executor and a hand-back race to set it, and the first one wins.
+    /// Whether the program may start, or unset while that is undecided. The executor sets it to `true` just before it
+    /// starts the program, and the agent sets it to `false` to hand the task back to the hub. Whichever comes first
+    /// wins.
     may_start: OnceLock<bool>,
 }
 
@@ -72,9 +79,9 @@ struct RunState {
     /// When the task's program started.
     started: Option<Instant>,
     ended: Option<Instant>,
-    /// The number of calls in the task's batch that have started.
+    /// How many tasks have started in this attempt. It exceeds 1 only if the attempt runs a batch of Python calls.
     call_count: u32,
-    /// Whether no further call of the batch can start.
+    /// Whether the Python call that is running is the last of its batch that this attempt will start.
     is_batch_final: bool,
     /// By how much the task's time limit has been raised since it was assigned.
     extra_time: Duration,
@@ -82,32 +89,37 @@ struct RunState {
     is_revoked: bool,
     /// Whether the hub has told the agent to stop the task, which keeps its lease until it has ended.
     is_preempted: bool,
-    /// Whether the task is being suspended, in which case its checkpoint is wanted even after its lease is revoked.
+    /// Whether the task is being suspended, which means that it should save a checkpoint and stop. Its checkpoint is
+    /// then uploaded even though its lease has been revoked.
     is_suspended: bool,
-    /// How long the program had run when it was suspended.
+    /// How long the program had run when it was told to save a checkpoint and stop. This is the work that is lost if it
+    /// does not manage to.
     unsaved_time: Duration,
     /// Whether the program may yet save a checkpoint, or has saved one.
     may_checkpoint: bool,
-    /// Where the client's program runs, once it may have started.
+    /// Where the client's program runs, or `None` while the program has certainly not started.
     launched: Option<Location>,
 }
 
 /// Where a client's program runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Location {
-    /// In a scratch folder, so it can be repeated.
+    /// The program runs in a temporary folder of the agent, so it is safe to run the task again.
     Scratch,
-    /// In its user's own folder, so it must start at most once.
+    /// The program runs directly in a folder of the user and may change files there, so the task must start at most
+    /// once.
     InPlace,
 }
 
-/// What an executor needs to know if it keeps processes between shards.
+/// The context in which a shard runs on this agent. An executor that keeps processes alive between shards uses it to
+/// decide which processes it may reuse or keep.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Placement {
-    /// The cluster's incarnation. A project's ID is unique only within one incarnation.
+    /// Identifies the cluster's life since its last recovery or restore from a backup. A project's ID is unique only
+    /// within that period.
     pub incarnation: EventIndex,
     pub project: ProjectId,
-    /// The resources that idle processes may hold while this shard runs.
+    /// The resources that idle processes, which are kept for reuse by later shards, may occupy while this shard runs.
     pub room: Resources,
     /// The GPUs that the hub has chosen for this shard.
     pub gpus: forge_event::GpuSet,
@@ -115,7 +127,7 @@ pub struct Placement {
     pub waited: Duration,
 }
 
-/// An entry of a task's output tree.
+/// A file, directory or symbolic link among a task's outputs.
 #[derive(Debug)]
 pub struct OutputFile {
     /// The entry's path and metadata. A file's digest and storage location are set when it is uploaded.
@@ -124,13 +136,13 @@ pub struct OutputFile {
     pub contents: Contents,
 }
 
-/// A folder that nothing changes any more, and that exists until it is dropped.
+/// A folder with a task's output files, which stays unchanged and on disk until this value is dropped.
 pub trait KeptFolder: std::fmt::Debug + Send + Sync {
     /// Opens the regular file at a relative path.
     fn open(&self, path: &str) -> io::Result<File>;
 }
 
-/// The contents of an [`OutputFile`], or a task's value.
+/// The bytes of an [`OutputFile`] or of a task's return value, either in memory or in a file.
 #[derive(Debug)]
 pub enum Contents {
     Bytes(Vec<u8>),
@@ -181,7 +193,8 @@ impl Attempt {
         }
     }
 
-    /// Sets the agent's policy, for the sandboxes that built-in kinds start.
+    /// Sets the agent's sandbox policy. It applies to the helper programs, such as ffmpeg, that built-in kinds of job
+    /// start.
     pub(crate) fn with_policy(self, policy: Arc<SandboxPolicy>) -> Attempt {
         Attempt { policy, ..self }
     }
@@ -200,13 +213,15 @@ impl Attempt {
         self.terms.as_ref()
     }
 
-    /// Returns whether the task is verified, so that it has to run under the same conditions as its copies.
+    /// Returns whether the task's job is verified by running tasks again on other agents. Every run of the task then
+    /// needs the same conditions, so that the results can be compared.
     pub(crate) fn is_verified(&self) -> bool {
         self.terms().is_some_and(|terms| terms.features.contains(Features::VERIFY))
     }
 
-    /// Returns the variables that give all copies of a verified task the same order of Python's sets, and the same dates
-    /// in their files. The job's own variables override them.
+    /// Returns the environment variables that make the runs of a verified task on different agents comparable: they fix
+    /// the iteration order of Python's sets, and the dates that tools write into files. The job's own variables
+    /// override them. The list is empty if the task is not verified.
     pub(crate) fn reproducibility_variables(&self) -> Vec<(String, String)> {
         if !self.is_verified() {
             return Vec::new();
@@ -215,8 +230,8 @@ impl Attempt {
         vec![("PYTHONHASHSEED".into(), "0".into()), ("SOURCE_DATE_EPOCH".into(), "315619200".into())]
     }
 
-    /// Returns the environment variables that tell a task its job and the number of this attempt, which is always 1 if
-    /// it is verified.
+    /// Returns the environment variables that tell a task its job and the number of this attempt. A verified task
+    /// always sees attempt 1, so that its runs on different agents get the same input.
     pub fn identity(&self) -> Identity {
         let number =
             if self.is_verified() { 1 } else { self.terms().map_or(self.lease.attempt, |terms| terms.attempt) };
@@ -227,7 +242,8 @@ impl Attempt {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Rules out handing the task back. Call it before the step that lets the user's program or call run.
+    /// Commits the agent to starting this task, so that it can no longer be handed back to the hub as unstarted. Call
+    /// this just before the step that lets the user's program or Python call run.
     ///
     /// # Errors
     /// [`Stop::Cancelled`] if the task has been handed back, so that it must not start.
@@ -235,7 +251,8 @@ impl Attempt {
         if *self.may_start.get_or_init(|| true) { Ok(()) } else { Err(Stop::Cancelled) }
     }
 
-    /// Returns whether this is a task whose program has not started, and still may.
+    /// Returns whether this attempt is a task that is still being prepared: the agent has neither committed to starting
+    /// its program nor handed it back to the hub.
     pub(crate) fn is_preparing(&self) -> bool {
         self.terms.is_some() && self.may_start.get().is_none()
     }
@@ -253,24 +270,27 @@ impl Attempt {
         state.call_count += 1;
     }
 
-    /// Records that a worker is starting for this task. That counts as running, because the job's software may run in it.
+    /// Records that a Python worker process is starting for this task. The task counts as running from then on, because
+    /// the worker may already execute the job's code while it starts.
     pub(crate) fn start_worker(&self) -> Result<(), Stop> {
         self.commit_to_start()?;
         self.state().started.get_or_insert_with(Instant::now);
         Ok(())
     }
 
-    /// Records that the worker cannot pass the current call, so that the hub may queue the rest of the batch again.
+    /// Records that the Python worker will start no call of its batch after the current one, so that the hub may give
+    /// the remaining calls to other agents.
     pub(crate) fn finalize_batch(&self) {
         self.state().is_batch_final = true;
     }
 
-    /// Returns whether the current call has been declared the last of its batch.
+    /// Returns whether the Python call that is running is the last of its batch that this attempt will start.
     pub(crate) fn is_batch_final(&self) -> bool {
         self.state().is_batch_final
     }
 
-    /// Records that the program has ended, and returns whether that coincides with a signal to the agent.
+    /// Records that the program has ended. Returns whether the agent was told to shut down by a signal at about the
+    /// same time, in which case the program was probably interrupted too.
     ///
     /// A batch system signals one process after another, so a program may exit, even with 0, before the agent gets its
     /// own signal. This function therefore may sleep a little, to let that signal arrive.
@@ -300,12 +320,12 @@ impl Attempt {
         state.is_revoked
     }
 
-    /// Asks the program to stop, with its whole grace period.
+    /// Asks the program to stop because the hub has preempted its task. The program gets its full grace period to exit.
     pub(crate) fn preempt(&self) {
         self.state().is_preempted = true;
     }
 
-    /// Lets the program run for `time_left` in all, unless it has more time already.
+    /// Raises the program's total time limit to `time_left`. Does nothing if the limit is already higher.
     pub(crate) fn raise_time(&self, time_left: DurationMs) {
         let extra_ms = self.terms().map_or(0, |terms| time_left.0.saturating_sub(terms.time_left.0));
         let mut state = self.state();
@@ -319,7 +339,8 @@ impl Attempt {
         if state.started.is_some() { state.extra_time } else { Duration::ZERO }
     }
 
-    /// Records what the program has used since the last call. Whatever ran before it does not count.
+    /// Records the CPU time and peak memory that the program has used since the previous measurement. Usage from before
+    /// the program started is ignored.
     pub(crate) fn add_usage(&self, cpu_time: Duration, peak_memory_bytes: u64) {
         let mut state = self.state();
         if let Some(started) = state.started {
@@ -336,8 +357,8 @@ impl Attempt {
         state.gauge.sample(self.lease, state.started?.elapsed())
     }
 
-    /// Records that the client's program, which has these options, is about to start. From now on, the agent does not
-    /// promise the hub that it has not.
+    /// Records that the client's program is about to start with these options. From then on, the agent cannot tell the
+    /// hub that the program never started.
     pub(crate) fn record_launch(&self, options: &TaskOptions) {
         self.state().launched = Some(if options.in_place.is_some() { Location::InPlace } else { Location::Scratch });
     }
@@ -352,8 +373,9 @@ impl Attempt {
         self.state().launched.is_some()
     }
 
-    /// Returns whether the task runs in place and may have started. It then must not run again, so no failure may be
-    /// blamed on this machine.
+    /// Returns whether the task runs directly in a folder of its user ("in place") and may already have started. Such a
+    /// task must not run twice, so a failure must not be blamed on this machine, because the hub would then retry the
+    /// task elsewhere.
     pub(crate) fn is_unrepeatable(&self) -> bool {
         self.state().launched == Some(Location::InPlace)
     }
@@ -362,7 +384,8 @@ impl Attempt {
         self.state().may_checkpoint = may_checkpoint;
     }
 
-    /// Lets a task that is about to be revoked save a checkpoint, or finish uploading one. Returns `false` if it has none.
+    /// Marks a task whose lease is about to be revoked as suspended, which lets it save a checkpoint or finish
+    /// uploading one. Returns `false` if the task has no checkpoint and cannot save one.
     pub(crate) fn suspend(&self) -> bool {
         let mut state = self.state();
         if state.may_checkpoint && !state.is_suspended {
@@ -409,9 +432,9 @@ impl Attempt {
         }
         let state = *self.state();
         let now = Instant::now();
-        let sets_aside = forge_event::is_set_aside_by_build(self.lease, terms.attempt);
+        let may_park = forge_event::is_parked_by_build(self.lease, terms.attempt);
         let phase = match state {
-            RunState { started: None, .. } if self.build.report(sets_aside) => Phase::Building,
+            RunState { started: None, .. } if self.build.report(may_park) => Phase::Building,
             RunState { started: None, .. } => Phase::Fetching,
             RunState { ended: None, .. } => Phase::Running,
             _ => Phase::Delivering,
@@ -424,12 +447,14 @@ impl Attempt {
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }
 
-    /// Sets the attempt's project, its GPUs, and the resources that idle processes may keep meanwhile.
+    /// Sets the context in which the attempt runs: its project, its GPUs, and the resources that the agent's idle
+    /// processes may occupy meanwhile.
     pub fn placed(self, placement: Placement) -> Attempt {
         Attempt { placement, ..self }
     }
 
-    /// Returns the attempt's project, its GPUs, and the resources that idle processes may keep meanwhile.
+    /// Returns the context in which the attempt runs: its project, its GPUs, and the resources that the agent's idle
+    /// processes may occupy meanwhile.
     pub fn placement(&self) -> Placement {
         self.placement
     }
@@ -460,7 +485,8 @@ impl Attempt {
         *self.outputs.lock().unwrap_or_else(PoisonError::into_inner) = outputs;
     }
 
-    /// Sets the value of a task, if it is too large to be inline.
+    /// Stores a task's return value for upload as a blob. It is used for values that are too large to be sent inside
+    /// the task's result.
     pub fn attach_value(&self, value: Contents, sums: CallSums) {
         *self.value.lock().unwrap_or_else(PoisonError::into_inner) = Some((value, sums));
     }

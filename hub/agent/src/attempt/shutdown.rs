@@ -1,4 +1,4 @@
-//! What an agent's shutdown means for its tasks.
+//! Tracks an agent's shutdown, and decides when its running tasks have to be stopped.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ pub enum Trigger {
     Other,
 }
 
-/// How far an agent has got with shutting down. Clones share it.
+/// Whether an agent is shutting down, and by when it must have stopped. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown(Arc<Mutex<Option<Drain>>>);
 
@@ -33,7 +33,8 @@ impl Shutdown {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the agent takes no more work, and will be gone at `stop_at`. Only the first call counts.
+    /// Records that the agent has stopped taking work, and will exit at `stop_at` if that is given. Calls after the
+    /// first have no effect.
     pub fn begin(&self, now: Instant, stop_at: Option<Instant>, trigger: Trigger) {
         self.drain().get_or_insert(Drain {
             since: now,
@@ -43,7 +44,8 @@ impl Shutdown {
         });
     }
 
-    /// Records a signal to an agent that is draining already, upon which all of its tasks have to stop.
+    /// Records that an agent which is already shutting down has received a signal. All of its running tasks must then
+    /// be stopped without waiting for them to finish.
     pub fn evict(&self, now: Instant) {
         if let Some(drain) = &mut *self.drain() {
             drain.signalled_at = Some(now);
@@ -60,9 +62,11 @@ impl Shutdown {
         self.drain().and_then(|drain| drain.signalled_at).is_some_and(|at| ended < at + SIGNAL_WINDOW)
     }
 
-    /// Once a task is due for SIGTERM, returns how long the agent can wait for it.
+    /// Returns `None` while a task may keep running. Once the agent's shutdown requires the task to get SIGTERM,
+    /// returns how long the agent can wait for the task to exit.
     ///
-    /// A task that can checkpoint is due at once. Any other gets at least half of the drain period to finish.
+    /// A task that can save a checkpoint gets SIGTERM as soon as the shutdown begins. Any other task gets at least half
+    /// of the shutdown period to finish.
     pub(super) fn stop_within(&self, now: Instant, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let drain = (*self.drain())?;
         let time_left =

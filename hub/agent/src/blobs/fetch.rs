@@ -1,4 +1,5 @@
-//! Fills the cache with what a shard is going to read: several blobs at a time, and of each only what it needs.
+//! Downloads a shard's inputs into the cache before the shard reads them. Several blobs are fetched at a time, and only
+//! the parts of each that the shard needs.
 
 use super::cache::{Entry, Excerpt, WHOLE_BYTES_MAX};
 use super::{ShardBlobs, disk_error};
@@ -17,14 +18,15 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Maximum number of blobs that one shard fetches at a time.
 const BLOBS_MAX: usize = 32;
-/// Maximum number of blobs that one prefetch downloads at a time. Many prefetches run at once, and together they must
-/// stay far below the usual limit of 1,024 open files.
+/// The most blobs that are downloaded at a time for one shard that is still waiting in the agent's queue. Many such
+/// prefetches run at once, and together they must stay far below the usual limit of 1,024 open files.
 const PREFETCH_BLOBS_MAX: usize = 4;
-/// A running shard fetches no more than this fraction of the cache ahead, and so do all prefetches together. More would
-/// evict what has not been read yet.
+/// Limits how much is downloaded before it is read, to the cache's size divided by this number. The limit applies to
+/// each running shard, and to all queued shards together. Downloading more would evict data that has not been read yet.
 const CACHE_DIVISOR: u64 = 4;
 
-/// The bytes that have been prefetched for one shard. They count towards the agent's `total` until this is dropped.
+/// Counts the bytes that have been downloaded in advance for one queued shard. They count towards the agent's `total`,
+/// which is limited, until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Prefetched {
     bytes: AtomicU64,
@@ -50,13 +52,15 @@ impl Drop for Prefetched {
 }
 
 impl ShardBlobs {
-    /// Has [`ShardBlobs::fetch`] skip whatever exceeds the agent's budget for prefetching.
+    /// Marks this shard's downloads as prefetches, so that [`ShardBlobs::fetch`] skips whatever exceeds the agent's
+    /// budget for prefetching. Returns the counter of the bytes that this shard takes from that budget.
     pub(crate) fn limit_to_prefetch(&mut self) -> Arc<Prefetched> {
         let prefetched = Prefetched { bytes: 0.into(), total: self.blobs.prefetched_bytes.clone() };
         self.prefetched.insert(Arc::new(prefetched)).clone()
     }
 
-    /// Downloads what is missing of the first slice, and of as many more as the cache has room for.
+    /// Downloads the missing parts of these byte ranges of blobs into the cache. The first range is always fetched, and
+    /// the later ones only while the total stays within a fraction of the cache's size.
     ///
     /// # Errors
     /// Fails if a slice cannot be downloaded or written to the cache.
@@ -69,8 +73,9 @@ impl ShardBlobs {
         self.fetch_with(files, Entry::excerpt_for)
     }
 
-    /// Fills `buffer` from an excerpt of a blob, and returns whether there is one. The caller must verify the bytes. If they
-    /// are wrong, [`ShardBlobs::fetch`] replaces them.
+    /// Fills `buffer` with bytes of a blob from offset `first`, if they were downloaded as an excerpt: a range that is
+    /// not aligned to blocks, and so has not been verified. Returns `false` if they were not. The caller must verify
+    /// the bytes. If they are wrong, [`ShardBlobs::fetch`] replaces them.
     pub(crate) fn read_excerpt(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<bool, Fault> {
         let (entry, file) = self.open(digest)?;
         if !entry.has_excerpt(&(first..first.saturating_add(buffer.len() as u64))) {
@@ -79,7 +84,8 @@ impl ShardBlobs {
         file.read_exact_at(buffer, first).map(|()| true).map_err(disk_error)
     }
 
-    /// Downloads an excerpt into the entry's `file`, unless it is there already. Concurrent calls share one download.
+    /// Downloads an unaligned byte range of a blob into the blob's `file` in the cache, unless it is there already.
+    /// Concurrent calls share one download.
     async fn download_excerpt(
         &self,
         grant: &BlobGrant,
@@ -97,8 +103,8 @@ impl ShardBlobs {
         written.get_or_try_init(|| download).await.copied()
     }
 
-    /// Implements [`ShardBlobs::fetch`]. Where `excerpt_for` returns an excerpt, that is downloaded instead of whole
-    /// blocks.
+    /// Implements [`ShardBlobs::fetch`]. For each range, `excerpt_for` may return an exact byte range to download (an
+    /// excerpt). If it returns `None`, the whole blocks around the range are downloaded.
     fn fetch_with(
         &self,
         slices: impl IntoIterator<Item = Slice>,
@@ -149,7 +155,8 @@ impl ShardBlobs {
     }
 }
 
-/// Joins ranges that are at most a block apart, so that the files of a pack take one request.
+/// Sorts byte ranges and joins those that are at most one block apart, so that neighbouring files in one blob are
+/// downloaded with a single request.
 fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
     // `dedup_by` removes `next` if the closure returns true, by which time `last` covers it.

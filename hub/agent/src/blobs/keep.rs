@@ -8,11 +8,13 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
-/// Smaller outputs of tasks are not kept. There can be millions, and a download costs little more than an entry.
+/// The smallest task output that the agent keeps in its cache after uploading it. There can be millions of smaller
+/// ones, and downloading one again costs little more than keeping a cache entry for it.
 const OUTPUT_BYTES_MIN: u64 = 256 << 10;
 
 impl ShardBlobs {
-    /// Caches a blob with output files or values of tasks. It may stay for as long as the hub has their job's files.
+    /// Caches an uploaded blob that holds tasks' output files or return values, unless it is small. The copy may stay
+    /// in the cache for as long as the hub keeps the job's files.
     pub(crate) fn keep_output(&self, digest: Digest, upload: &Upload) {
         if upload.bytes() >= OUTPUT_BYTES_MIN {
             self.keep(&Arc::new(User { is_producer: true, ..User::clone(&self.user) }), digest, upload);

@@ -1,8 +1,8 @@
 //! Downloads and uploads blobs through signed URLs, and caches downloads on disk.
 //!
 //! Invariant: every byte has been verified against the blob's digest before a shard reads it. Of a large blob, only the
-//! blocks that are read are downloaded. The exception is a small file in a pack, which is downloaded alone and verified
-//! against its own digest.
+//! blocks that are read are downloaded. The exception is a small file inside a blob that holds many files (a pack).
+//! Such a file is downloaded alone, and verified against its own digest.
 //!
 //! All calls block and are meant for compute threads. They return soon after their shard is cancelled.
 
@@ -62,13 +62,15 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
 pub struct Blobs {
     cache: Cache,
     transfers: Transfers,
-    /// The sum of every [`Prefetched`].
+    /// The total number of bytes that have been downloaded in advance for queued shards: the sum of every
+    /// [`Prefetched`].
     prefetched_bytes: Arc<AtomicU64>,
     /// When the agent's session began, or `None` while it has none.
     connected_at: Mutex<Option<Instant>>,
     scratch: PathBuf,
     runtime: &'static Runtime,
-    /// How far the current round of [`Blobs::inventory`] has got, and when the next may start.
+    /// The state of [`Blobs::inventory`], which asks the hub which cached blobs have been deleted: the position in the
+    /// current pass over the cache, and the earliest time for the next pass.
     round: Mutex<(cache::Cursor, Instant)>,
 }
 
@@ -89,12 +91,14 @@ impl Blobs {
         }
     }
 
-    /// Has new transfers try this base URL, if there is one, before those that their assignments list.
+    /// Sets a base URL that new transfers try first, before the nodes that their assignments list. `None` removes the
+    /// preference.
     pub(crate) fn prefer(&self, url: Option<String>) {
         self.transfers.prefer(url);
     }
 
-    /// Notes that a session has begun or ended.
+    /// Records whether the agent is connected to the hub. A transfer that fails while the agent is disconnected is
+    /// retried instead of failing its shard.
     pub(crate) fn set_connected(&self, is_connected: bool) {
         *self.connected_at.lock().unwrap_or_else(PoisonError::into_inner) = is_connected.then(Instant::now);
     }
@@ -109,7 +113,8 @@ impl Blobs {
         self.transfers.bandwidth()
     }
 
-    /// Returns the next cached blobs to ask the hub about, if any are due.
+    /// Returns the next page of cached blobs, about which the agent asks the hub whether they have been deleted.
+    /// Returns `None` if the next pass over the cache is not due yet, or there is nothing to ask about.
     pub(crate) fn inventory(&self) -> Option<CachedBlobs> {
         let (cursor, due) = &mut *self.round.lock().unwrap_or_else(PoisonError::into_inner);
 
@@ -153,7 +158,7 @@ pub struct ShardBlobs {
     prefetched: Option<Arc<Prefetched>>,
 }
 
-/// The blobs that a shard opened last, oldest first.
+/// The blobs that a shard has opened most recently, oldest first. Keeping them open protects them from eviction.
 #[derive(Debug)]
 struct OpenBlobs {
     files: Mutex<VecDeque<(Arc<Entry>, Arc<File>)>>,
@@ -226,7 +231,7 @@ impl ShardBlobs {
         self.open.close();
     }
 
-    /// Has the next read verify a cached blob again.
+    /// Makes the next read of a cached blob check its hash again, because the cached copy may be corrupt.
     pub(crate) fn distrust(&self, digest: &Digest) -> Result<(), Fault> {
         self.open(digest)?.0.distrust();
         self.close();
@@ -241,7 +246,7 @@ impl ShardBlobs {
     /// Uploads what a task has written, and keeps trying for as long as the task has its lease.
     ///
     /// # Errors
-    /// A permanent refusal, or [`FailureCode::Cancelled`].
+    /// The hub's error if it permanently rejects the upload, or [`FailureCode::Cancelled`].
     pub(crate) fn deliver(&self, digest: &Digest, upload: &Upload) -> Result<(), Fault> {
         // An empty upload is skipped, because a result needs no blob for a log or a file of zero bytes.
         while upload.bytes() > 0
@@ -262,7 +267,8 @@ impl ShardBlobs {
         Ok(())
     }
 
-    /// Makes deliveries give up when they fail for any other reason than an outage of the hub.
+    /// Records that the task has lost its lease. From then on, a failed upload of its outputs is retried only if the
+    /// cause is an outage of the hub.
     pub(crate) fn stop_retrying(&self) {
         self.has_lost_lease.store(true, Ordering::Relaxed);
     }
@@ -286,7 +292,12 @@ impl ShardBlobs {
         if let Some(grant) = self.access().read.iter().find(|grant| grant.digest == *digest) {
             return Ok(grant.clone());
         }
-        let not_granted = || Fault::new(FailureCode::BlobNotGranted, format!("the shard has no access to {digest}"));
+        let not_granted = || {
+            Fault::new(
+                FailureCode::BlobNotGranted,
+                format!("the shard has no access to {digest}: its assignment does not allow it to read that blob"),
+            )
+        };
         let query = self.access().read_query.clone().ok_or_else(not_granted)?;
         let bytes = match self.blobs.cache.bytes(digest) {
             Some(bytes) => bytes,
@@ -305,9 +316,11 @@ impl ShardBlobs {
         if self.is_cancelled() { Err(Fault::new(FailureCode::Cancelled, "the shard was cancelled")) } else { Ok(()) }
     }
 
-    /// Repeats a transfer for as long as it fails because the hub is in trouble or out of reach.
+    /// Runs a transfer, and retries it for as long as it fails because the hub is overloaded or unavailable, or because
+    /// the agent is disconnected.
     ///
-    /// If no node answers although the session has been up all along, the fault is this agent's, such as a blocked port.
+    /// If no node answers although the agent has been connected throughout, the error is returned. The cause is then on
+    /// this agent's side, such as a blocked port.
     async fn through_outages<T>(&self, transfer: impl AsyncFn() -> Result<T, Fault>) -> Result<T, Fault> {
         let mut is_logged = false;
         loop {
@@ -323,7 +336,7 @@ impl ShardBlobs {
             }
             if !is_logged {
                 is_logged = true;
-                tracing::warn!("waiting for the hub: {}", fault.detail);
+                tracing::warn!("a file transfer is waiting for the hub: {}", fault.detail);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -365,7 +378,8 @@ impl ShardBlobs {
         Ok(opened)
     }
 
-    /// Makes `range` readable. If that takes a download, it includes what is likely to be read next.
+    /// Makes sure that `range` of a blob is in its cache file. If something has to be downloaded, the download also
+    /// includes nearby bytes that are likely to be read next.
     fn ensure(&self, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
         if range.end <= entry.bytes && entry.next_download(&range).is_none() {
             return Ok(());
@@ -376,7 +390,10 @@ impl ShardBlobs {
     /// Downloads what is missing of `range` into the entry's `file`.
     async fn download(&self, grant: &BlobGrant, entry: &Entry, file: &File, range: Range<u64>) -> Result<(), Fault> {
         if range.end > entry.bytes {
-            let detail = format!("blob {} has {} bytes, not {}", entry.digest, entry.bytes, range.end);
+            let detail = format!(
+                "blob {} has {} bytes, but the shard tried to read up to byte {}",
+                entry.digest, entry.bytes, range.end
+            );
             return Err(Fault::new(FailureCode::BlobUnreadable, detail));
         }
         self.through_outages(async || self.try_download(grant, entry, file, range.clone()).await).await
@@ -402,7 +419,8 @@ impl ShardBlobs {
         Ok(())
     }
 
-    /// Writes `parts` to an unnamed file, because an upload starts with its digest and may have to be repeated.
+    /// Writes `parts` to a temporary file, and returns their digest and the file. They cannot be streamed to the hub,
+    /// because an upload needs the digest first and may have to be repeated.
     pub(crate) fn spool(&self, parts: impl Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, Upload), Fault> {
         let unwritable =
             |error: io::Error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error);

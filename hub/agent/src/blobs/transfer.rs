@@ -1,4 +1,4 @@
-//! Moves blobs through an assignment's signed URLs, and verifies what arrives.
+//! Downloads and uploads blobs over HTTP, using the signed URLs in a shard's assignment, and verifies the downloads.
 
 use crate::machine::disk;
 use forge_api::Code;
@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
-/// How long the nodes are tried before a transfer fails that has made no progress.
+/// How long a transfer that makes no progress keeps trying the hub's nodes before it fails.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum number of attempts before a transfer fails. A deadline alone would allow too few when a whole fleet connects
 /// to one node, because each attempt then takes until its timeout.
@@ -25,11 +25,14 @@ const ATTEMPTS_MIN: usize = 12;
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 /// The failure code of a transfer that the hub is temporarily unable to serve.
 pub const POSTPONED: FailureCode = FailureCode::Overloaded;
-/// How often transfers go back to the preferred URL. It may be the site's cache, which one failure must not rule out.
+/// How often transfers try the preferred URL again after they have failed over to another node. That URL may be a cache
+/// at the agent's site, which should not be abandoned because of one failure.
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of cached clients. Shards from earlier sessions may list other nodes.
+/// The most HTTP clients that are kept for reuse. There is one for each list of nodes, and shards that were assigned in
+/// earlier sessions may list other nodes.
 const CLIENTS_MAX: usize = 4;
-/// The size of a huge page. Workers map a file with far fewer page faults if it was written in such chunks.
+/// Downloads are written to disk in chunks of this size, which is that of a huge page. Python workers that memory-map
+/// the file then take far fewer page faults.
 const WRITE_BYTES: usize = 2 << 20;
 
 /// The HTTP clients of an agent.
@@ -110,10 +113,11 @@ impl Transfers {
         let found = found.await.map_err(|error| fault(&format!("blob {digest}"), error))?;
         found
             .map(|blob| blob.bytes)
-            .ok_or_else(|| Fault::new(FailureCode::BlobUnreachable, format!("blob {digest}: not found")))
+            .ok_or_else(|| Fault::new(FailureCode::BlobUnreachable, format!("blob {digest} was not found on the hub")))
     }
 
-    /// Writes whole blocks of a blob to the same offset in `file`, and verifies them. `hashes` caches those of all blocks.
+    /// Downloads `range` of a blob, which must consist of whole blocks, to the same offset in `file`, and verifies it.
+    /// `hashes` caches the hashes of all of the blob's blocks.
     ///
     /// # Errors
     /// If the transfer fails, a block does not match its hash, or the file cannot be written.

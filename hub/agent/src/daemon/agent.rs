@@ -28,11 +28,14 @@ use tokio::time::Instant;
 /// Bounds of the exponential reconnect backoff. The actual delay is uniformly random up to the current bound.
 pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(200);
 pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Replaces [`PAUSE_MAX`] for an agent with work, which has only a grace period to return once the hub is back.
+/// The longest pause between attempts to reconnect while the agent has work. It is shorter than [`PAUSE_MAX`], because
+/// once the hub is back, the agent has only a short time to reconnect before its leases expire.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Replaces [`DELIVERY_DEADLINE`] for a draining agent that has only a signature left to send.
+/// How long a draining agent tries to reach the hub if all its results have been delivered, and only its signature for
+/// them remains to be sent. With undelivered results, [`DELIVERY_DEADLINE`] applies instead.
 const DRAIN_DIAL_DEADLINE: Duration = Duration::from_secs(15);
-/// An agent gives up if a copy of it is still connected after this long. The session of a dead process ends sooner.
+/// How long an agent keeps retrying while the hub reports that another process is connected with the same identity. If
+/// that process were dead, its session would have timed out sooner, so after this time the agent stops.
 const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why an agent terminated.
@@ -40,9 +43,12 @@ const DUPLICATE_DEADLINE: Duration = Duration::from_secs(20);
 pub enum Stopped {
     #[error("drained")]
     Drained,
-    #[error("told to stop at once; the hub reassigns any unfinished shards")]
+    #[error("the agent was told to stop at once; the hub reassigns any unfinished shards")]
     Stopped,
-    #[error("no hub was reachable while draining; undelivered shards will be reassigned")]
+    #[error(
+        "no hub was reachable while the agent was draining; the shards whose results it could not deliver will be \
+         reassigned"
+    )]
     Undelivered,
     #[error("gave up trying to reach the hub: {0}")]
     CutOff(String),
@@ -150,7 +156,8 @@ impl AgentHandle {
     }
 }
 
-/// Prepares an enrolled agent's data directory, executors and probes, and starts its main loop.
+/// Prepares an enrolled agent's data directory, its executors and its periodic checks of the machine, and starts its
+/// main loop.
 pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config: AgentConfig) -> AgentHandle {
     if let Some(hub) = &config.hub {
         hub.add_to(&mut stored.hubs);
@@ -165,7 +172,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     let blobs = Blobs::new(&config.data, config.cache_bytes());
     let (running_file, crashed) = RunningFile::open(&config.data);
     if !crashed.is_empty() {
-        tracing::warn!(%agent, shards = crashed.len(), "the previous process ended while shards were running");
+        tracing::warn!(%agent, shards = crashed.len(), "this agent's previous process ended while shards were running; \
+            they will be reported to the hub as crashed");
     }
     let machine = AgentSession::new(agent, stored.position, stored.chain)
         .in_process(ProcessId(rand::random()))
@@ -180,7 +188,11 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         && !capabilities.commands.projects.is_empty()
     {
         let commands = &capabilities.commands;
-        tracing::info!(projects = commands.projects.join(","), network = commands.network, "accepting commands");
+        tracing::info!(
+            projects = commands.projects.join(","),
+            network = commands.network,
+            "accepting commands and Python calls from these projects"
+        );
         let environments = crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
 
         // This probe and the next only clean up periodically, so they report no findings.
@@ -208,7 +220,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     );
 
     let memory_mib = config.memory_bytes >> 20;
-    tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting");
+    tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting the agent");
     let counts = work.counts.clone();
     let shutdown = work.shutdown.clone();
     let cluster = stored.cluster;
@@ -229,7 +241,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 
-/// Returns the monitor of a running agent, which unlike that of `forge doctor` repairs its data directory.
+/// Returns the monitor, which periodically checks the machine, for a running agent. Unlike the monitor that `forge
+/// doctor` uses, it also restores the agent's key and state if they are deleted from the data directory.
 fn monitor_of(config: &AgentConfig, key: Identity, saved: watch::Receiver<Stored>) -> Monitor {
     let mut monitor = Monitor::new(config.clone(), &config.data.join(SCRATCH_FOLDER));
     let data = Location::new(&config.data);
@@ -246,7 +259,8 @@ async fn connected_hubs(mut phase: watch::Receiver<Phase>, saved: watch::Receive
     saved.borrow().hubs.clone()
 }
 
-/// Runs an agent's monitors and sessions until it has to stop, then saves its state and ends its workers.
+/// Runs an agent's periodic checks of its machine and its sessions with the hub, until the agent has to stop. Then
+/// saves the agent's state and stops its Python worker processes.
 async fn run(
     fleet: Fleet,
     mut agent: AgentState<LocalHost>,
@@ -263,7 +277,8 @@ async fn run(
         monitors.spawn(monitor::network::watch(move || connected_hubs(phase.clone(), saved.clone())));
     }
     monitors.spawn(monitor.watch(offers, agent_count));
-    // The hub rejects jobs that no agent can run, so the first offer has to be complete.
+    // Wait for the first checks of the machine before connecting. The hub rejects jobs that no agent can run, so the
+    // first list of capabilities that the agent sends has to be complete.
     tokio::select! { biased;
         Ok(()) = order.changed() => {}
         _ = agent.offer.changed() => {}
@@ -379,7 +394,8 @@ async fn serve_sessions(
     }
 }
 
-/// Returns why a disconnected agent stops under the order `wanted`, or `None` if it should dial again.
+/// Decides whether a disconnected agent should stop, given the command in `wanted` (run, drain, leave or stop) and how
+/// long the hub has been unreachable. Returns the reason for stopping, or `None` if the agent should reconnect.
 fn stop_on_order(wanted: Order, agent: &AgentState<LocalHost>, unreached_since: Instant) -> Option<Stopped> {
     let has_results = agent.machine.leases().chain(agent.machine.salvages()).next().is_some();
     let deadline = if has_results || agent.host.is_salvaging() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };

@@ -1,4 +1,5 @@
-//! An agent's offer: its capabilities, which the hub matches against job requirements.
+//! Builds an agent's offer: the resources, software and permissions that it advertises, and that the hub matches
+//! against the requirements of jobs.
 
 use super::config::AgentConfig;
 use crate::runner::Isolation;
@@ -9,7 +10,8 @@ use std::collections::BTreeSet;
 /// slower.
 pub(crate) const FMA_KINDS: [&str; 2] = ["blas", "climate_pca"];
 
-/// Returns the kinds that an agent accepts on a CPU without fused multiply-add, or `None` if there are none.
+/// Returns the kinds of job that an agent can still accept if its CPU lacks fused multiply-add, or `None` if no kind
+/// remains.
 pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     // An empty `config.kinds` means all kinds, which have to be spelled out before some can be removed.
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
@@ -20,7 +22,8 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     if kinds.is_empty() { None } else { Some(kinds) }
 }
 
-/// Returns what an agent offers, given its configuration and the `software` that its monitor has found.
+/// Returns the capabilities that an agent advertises to the hub, given its configuration and the `software` that it has
+/// found on its machine.
 pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -> Capabilities {
     let isolation = config.task_sandbox().map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());
@@ -55,13 +58,15 @@ fn sorted(names: Vec<String>) -> Vec<String> {
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-/// Returns what the agent offers of the commands that its owner has `allowed`. `isolation` is `None` if the agent has no
+/// Returns the terms on which the agent tells the hub that it runs users' commands. They are what its owner has
+/// `allowed`, reduced if the sandbox cannot confine tasks well enough. `isolation` is `None` if the agent has no
 /// sandbox at all.
 fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> CommandConsent {
     let Some(isolation) = isolation else { return CommandConsent::default() };
     let unconfined = !isolation.confines_files();
     if allowed.projects.is_empty() || (unconfined && !allowed.unconfined) {
-        // The owner's jobs in place need no sandbox.
+        // Only the owner's own jobs that run directly in the owner's folders ("in place") remain, because they need no
+        // sandbox.
         let projects = Vec::from_iter(allowed.named_owner().map(CommandConsent::owner_entry));
         return CommandConsent { projects, ..CommandConsent::default() };
     }

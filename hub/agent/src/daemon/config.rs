@@ -24,26 +24,32 @@ pub struct AgentConfig {
     pub hub: Option<PreferredHub>,
     /// CPUs to offer; at least 1. Most shards take one.
     pub cpus: u32,
-    /// The class of CPU to report.
+    /// The class of this machine's CPU, as it is reported to the hub.
     pub cpu_class: String,
     /// Memory to offer.
     pub memory_bytes: u64,
-    /// Disk space for what tasks write. The limits of the caches derive from it, and come on top.
+    /// The disk space that the agent may use. A quarter of it, up to `cache_bytes_max`, is for the cache of inputs, and
+    /// the rest is for what tasks write. Other caches, such as that of software, come on top.
     pub disk_bytes: u64,
-    /// A limit for each cache, besides its share of `disk_bytes`.
+    /// An absolute limit on the size of each of the agent's caches. It applies if it is smaller than the cache's share
+    /// of `disk_bytes`.
     pub cache_bytes_max: u64,
     /// The kinds of job to accept; empty means all.
     pub kinds: Vec<String>,
-    /// Whose commands to run. The agent sets `unconfined` itself.
+    /// Which projects may run their own commands on this machine, and with what access. Its `unconfined` field is
+    /// ignored, because the agent derives that from `sandbox`.
     pub commands: CommandConsent,
-    /// Whether to accept no tasks but verified ones.
+    /// Whether the agent accepts a task only if the task's job is verified, which means that results are compared
+    /// between agents.
     pub only_verifies: bool,
     /// Words to put before every command, such as `apptainer exec image.sif`.
     pub launcher: Vec<String>,
     pub sandbox: SandboxMode,
-    /// What sandboxes hide and grant. The agent hides `data` in addition.
+    /// Which paths sandboxed tasks may read, and which are hidden from them. The agent's data directory is always
+    /// hidden too.
     pub policy: SandboxPolicy,
-    /// The interpreters for Python functions, which need the same consent as commands.
+    /// The Python interpreters that run clients' functions. A project may call functions only if `commands` allows it
+    /// to run commands.
     pub pythons: Pythons,
     /// Region that jobs can require; may be empty.
     pub region: String,
@@ -51,7 +57,8 @@ pub struct AgentConfig {
     pub gpus: Arc<Inventory>,
     /// Installed software that jobs can require, e.g. `ffmpeg-5.1`.
     pub software: Vec<String>,
-    /// The secrets that tasks can request. The agent offers their names instead of any listed in `commands`.
+    /// The secrets that tasks can request. The agent advertises the names of these secrets to the hub, and ignores any
+    /// names in `commands`.
     pub secrets: crate::executors::Secrets,
     pub volumes: crate::executors::Volumes,
     pub registry: Registry,
@@ -59,7 +66,8 @@ pub struct AgentConfig {
     pub checkpoint_interval: Duration,
     /// How long the agent will take work for, if it has a time limit.
     pub time_left: Option<Duration>,
-    /// How long the agent tries to start its first session. With `None`, it never gives up on its hub.
+    /// How long the agent tries to connect to the hub for the first time before it gives up. With `None`, it never
+    /// gives up.
     pub connect_timeout: Option<Duration>,
 }
 

@@ -6,7 +6,8 @@ use tokio::time::Instant;
 /// An agent that is leaving, and whose shards have all ended, waits this long for a hub to take their results.
 pub(super) const DELIVERY_DEADLINE: Duration = Duration::from_secs(900);
 
-/// A deadline that is checked only after a failed attempt, so that a slow start is never taken for an absent hub.
+/// The deadline after which an agent gives up trying to reach the hub. It is checked only after a connection attempt
+/// has failed, so an agent that is merely slow to start does not give up without trying.
 pub(super) struct ConnectDeadline {
     since: Instant,
     timeout: Option<Duration>,
@@ -18,7 +19,8 @@ impl ConnectDeadline {
         ConnectDeadline { since: now, timeout }
     }
 
-    /// Notes that the agent has a session or a running task, and so may have results that are worth a longer wait.
+    /// Restarts the deadline because the agent has had a session or is running a task. The timeout is also raised to at
+    /// least `DELIVERY_DEADLINE`, since the agent may have results to deliver.
     pub fn renew(&mut self, now: Instant) {
         self.since = now;
         self.timeout = self.timeout.map(|timeout| timeout.max(DELIVERY_DEADLINE));

@@ -25,11 +25,13 @@ use tokio_tungstenite::tungstenite::{self, Message, handshake};
 const UDP_DEADLINE: Duration = round_trips(5);
 /// Timeout for connecting through a tunnel. It allows for the handshakes of TCP, a proxy, TLS, WebSocket and QUIC.
 const TUNNEL_DEADLINE: Duration = round_trips(8);
-/// How long UDP is tried alone, unless it has worked last time. QUIC repeats its first packet after a second.
+/// How long the agent tries only UDP before it also tries a WebSocket tunnel. It waits longer if the last connection
+/// used UDP. This leaves time for QUIC to resend its first packet, which it does after a second.
 const UDP_HEAD_START: Duration = Duration::from_millis(1500);
-/// How long the preferred nodes are tried alone.
+/// How long the agent tries only its preferred nodes before it also tries the others.
 const PREFERRED_HEAD_START: Duration = Duration::from_secs(2);
-/// The delay between dialling one node and the next. Of nodes that are about equally near, the first therefore wins.
+/// The delay between starting a connection to one node and to the next. If several nodes respond about equally fast,
+/// the agent therefore uses the one that it tried first.
 const STAGGER: Duration = Duration::from_millis(20);
 /// Maximum concurrent connection attempts per process. Without a limit, thousands of agents starting together would all
 /// time out.
@@ -47,7 +49,7 @@ const SETTINGS: ConnectionSettings = ConnectionSettings {
 pub enum DialError {
     #[error("cannot open a UDP socket")]
     Socket(#[source] io::Error),
-    #[error("cannot resolve {address}")]
+    #[error("cannot resolve the hub's address {address}")]
     Resolve { address: String, source: io::Error },
     #[error("{address} did not respond over UDP within {UDP_DEADLINE:?}")]
     Deadline { address: String },
@@ -61,8 +63,8 @@ pub enum DialError {
     Both { udp: Box<DialError>, tunnel: Box<DialError> },
 }
 
-/// Returns advice if this side rejected the hub in the TLS handshake, or the hub refused it. Source: RFC 9001, section
-/// 4.8.
+/// Returns a hint to append to a connection error, if the agent rejected the node in the TLS handshake or the node
+/// refused the connection. Otherwise returns an empty string. Source: RFC 9001, section 4.8.
 fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
     match error {
         // The codes 0x100 to 0x1ff are TLS alerts.
@@ -78,15 +80,17 @@ fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
     }
 }
 
-/// The sockets and tunnels of a process.
+/// Opens connections to the hub's nodes. It owns the UDP sockets and WebSocket tunnels that all agents in this process
+/// share.
 #[derive(Debug)]
 pub(crate) struct Dialer {
     dials: Semaphore,
-    /// Whether the last connection used UDP. A slow response then means a busy node, which tunnels would make busier.
+    /// Whether the last connection used UDP. If so, a slow response probably means a busy node rather than blocked UDP,
+    /// so the agent waits longer before it adds to the node's load by trying a tunnel.
     has_udp: AtomicBool,
     v4: Mutex<Option<Endpoint>>,
     v6: Mutex<Option<Endpoint>>,
-    /// Tells the tunnels to close. Each has a receiver.
+    /// Tells the tasks that run the WebSocket tunnels to close them. Each of those tasks holds a receiver.
     tunnels: watch::Sender<()>,
 }
 
@@ -100,7 +104,8 @@ impl Default for Dialer {
 impl Dialer {
     /// Connects to whichever of `hubs` responds first, as in RFC 8305. There must be at least one.
     ///
-    /// The node may have the key of any of them, because a load balancer can put them all behind one address.
+    /// The node that answers may present the public key of any entry in `hubs`, because a load balancer can put all
+    /// nodes behind one address.
     pub async fn connect<'h>(
         &self,
         key: &Identity,
@@ -135,7 +140,7 @@ impl Dialer {
         Err(failure.expect("there is at least one hub"))
     }
 
-    /// Connects to the address of `hub`, where the node may have the key of any of `hubs`.
+    /// Connects to the address of `hub`. The node that answers may present the public key of any entry in `hubs`.
     pub async fn connect_to(
         &self,
         key: &Identity,
@@ -219,7 +224,7 @@ impl Dialer {
             let mut closing = self.tunnels.subscribe();
             let connection = tokio::select! { biased;
                 connection = handshake(&endpoint, config, tunnel::PEER, url) => connection?,
-                () = &mut carry => return Err(failed("it was closed during the handshake".into())),
+                () = &mut carry => return Err(failed("the tunnel was closed during the QUIC handshake".into())),
             };
             tokio::spawn(async move {
                 let close_on_request = async {
@@ -263,7 +268,8 @@ impl Dialer {
     }
 }
 
-/// Returns the QUIC settings for authenticating with `key`, to a node that has the key of any of `hubs`.
+/// Returns the QUIC settings with which the agent authenticates with `key`, and accepts a node that presents the public
+/// key of any entry in `hubs`.
 fn client_config(key: &Identity, alpn: &[u8], hubs: &[HubAddress]) -> ClientConfig {
     let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
     config.transport_config(Arc::new(SETTINGS.transport_config()));
@@ -275,7 +281,8 @@ async fn close(endpoint: &Endpoint) {
     endpoint.wait_idle().await;
 }
 
-/// The keys that a handshake accepts, and the name of the one that it asks for.
+/// The TLS settings of a connection attempt. `config` says which public keys of nodes are accepted, and `server_name`
+/// tells the node which key the agent expects.
 struct Tls<'a> {
     config: &'a ClientConfig,
     server_name: String,

@@ -16,11 +16,14 @@ use std::time::{Duration, SystemTime};
 const LOCK_FILE: &str = "agent.lock";
 /// How often a running agent checks that its lock file still exists.
 const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of default directories for one user, host and cluster.
+/// The most data directories that are created in the default location for one user, host and cluster. Each running
+/// agent needs its own.
 const DIRECTORIES_MAX: u32 = 256;
-/// A default directory is deleted after this long without use. By then, the hub has forgotten its agent.
+/// A data directory in the default location is deleted after this long without use. By then, the hub has forgotten the
+/// agent that it belonged to.
 const UNUSED_AGE_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// An ephemeral directory that is this old and not locked was left by a killed agent.
+/// A temporary (`--ephemeral`) data directory that is this old and not locked was left behind by a killed agent, and is
+/// deleted.
 const ABANDONED_AGE_MIN: Duration = Duration::from_secs(600);
 /// The entries of a data directory, starting with the directory itself, and the permissions that the agent needs.
 const NEEDED_MODES: [(&str, u32); 9] = [
@@ -92,7 +95,8 @@ impl DataDir {
                 && metadata.mode() & needed != needed
                 && fs::set_permissions(&entry, fs::Permissions::from_mode(metadata.mode() | needed)).is_ok()
             {
-                tracing::warn!(path = %entry.display(), "restored the agent's permissions");
+                tracing::warn!(path = %entry.display(), "restored the agent's permissions on a path in its data \
+                    directory, because they had been removed");
             }
         }
     }
@@ -155,8 +159,8 @@ impl DataDir {
         paths
     }
 
-    /// Locks the directory again whenever it has been deleted and recreated. Resolves only if another agent has locked
-    /// it first, in which case this agent must stop.
+    /// Keeps the directory locked, by locking it again whenever it has been deleted and recreated. The future completes
+    /// only if another agent has locked the new directory first, in which case this agent must stop.
     pub async fn keep_locked(&mut self) -> LockError {
         loop {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 /// Timeout for the hub's response, which includes committing the enrolment.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(15);
-/// How many times the hubs in the token are tried.
+/// How many attempts are made to send a request to the hub's nodes before giving up.
 const ROUNDS: u32 = 5;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 
@@ -39,7 +39,7 @@ pub enum EnrolError {
     Token(#[from] TokenError),
     #[error("this token is for a hub node (`forge hub init --join`), not an agent")]
     NodeToken,
-    #[error("{folder} already belongs to {agent}; choose another directory")]
+    #[error("the data directory {folder} already belongs to {agent}; choose another directory")]
     Enrolled { folder: PathBuf, agent: AgentId },
     #[error("the hub did not enrol the agent: {}", .0.explanation())]
     Rejected(EnrolRejection),
@@ -51,7 +51,7 @@ pub enum EnrolError {
     NoResponse { address: String },
     #[error("gave up trying to enrol: {0}")]
     TimedOut(String),
-    #[error("cannot create {path}")]
+    #[error("cannot create the data directory {path}")]
     Folder { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Key(#[from] IdentityError),
@@ -128,7 +128,7 @@ impl Fleet {
         let mut outages = OutageLog::default();
         let mut pause = PAUSE_MIN;
         let mut round = 0;
-        tracing::info!(hub = %hubs[round], "enrolling");
+        tracing::info!(hub = %hubs[round], "enrolling this agent with the hub");
         let response = loop {
             let hub = &hubs[round % hubs.len()];
             let why = match try_hub(self, &key, &request, &hubs, round).await {
@@ -164,7 +164,8 @@ fn load_or_generate_key(path: &Path) -> Result<Identity, IdentityError> {
     Identity::load(path)
 }
 
-/// Writes the state of a new agent. The `dialled` addresses are saved if the response lists none.
+/// Writes `agent.toml` for a newly enrolled agent. If the hub's response lists no node addresses, the addresses in
+/// `dialled`, which the agent tried, are saved instead.
 fn save(
     response: forge_protocol::Enrolled,
     token: &Token,

@@ -51,7 +51,7 @@ pub struct Fleet(Arc<Shared>);
 struct Shared {
     pool: Pool,
     dialer: Dialer,
-    /// Counts the running agents: each holds a clone.
+    /// Counts the running agents by its reference count, because each of them holds a clone.
     members: Arc<()>,
 }
 

@@ -1,4 +1,5 @@
-//! An agent's whole life in one call: enrol if necessary, work, and stop on request, when idle or in time.
+//! Runs an agent from start to finish in one call. It enrols if necessary, works, and stops when it is asked to, has
+//! been idle for too long, or nears its time limit.
 
 use super::agent::{AgentHandle, Stopped};
 use super::config::AgentConfig;
@@ -16,11 +17,14 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 /// How often the agent checks whether it is idle.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for abandoning shards, and again for telling the hub.
+/// How long an agent that stops at once waits for its shards to be abandoned. It then waits as long again for its
+/// connections to the hub to close.
 const STOP_DEADLINE: Duration = Duration::from_millis(500);
-/// Shards are abandoned this long before the time limit, or a quarter of it if that is less.
+/// How long before its time limit the agent abandons its running shards, so that it can exit in time. For a short time
+/// limit, the margin is at most a quarter of the limit.
 const EXIT_MARGIN: Duration = Duration::from_secs(2);
-/// Bounds on how long a pool's machine waits for the hub. The lower one also delays the report of a blocked network.
+/// The shortest and longest time for which an agent that was started on demand by a pool keeps trying to reach the hub.
+/// If the network is blocked, the agent reports that only after the shortest time.
 const HUB_WAIT_MIN: Duration = Duration::from_secs(300);
 const HUB_WAIT_MAX: Duration = Duration::from_secs(86_400);
 
@@ -29,24 +33,28 @@ const STOP_REQUESTED: &str = "asked to stop";
 /// How [`Fleet::run`] enrols, and when it ends.
 #[derive(Clone, Debug, Default)]
 pub struct RunOptions {
-    /// Used if the data directory has no agent, or the hub has forgotten it.
+    /// The enrolment token. It is used if the data directory holds no agent yet, or if the hub has forgotten that
+    /// agent.
     pub token: Option<Token>,
-    /// Whether the token is also used if the directory's agent was removed from the hub before this start.
+    /// Whether to enrol a new agent with `token` if the agent in the data directory had already been removed from the
+    /// hub when this process started.
     pub replaces_removed: bool,
     /// Exit after this long without a shard, or without having reached a hub.
     pub idle_timeout: Option<Duration>,
-    /// How long a pool's machine has waited in its engine's queue.
+    /// If a pool started this agent on demand: how long the request for its machine waited in the queue of the batch
+    /// system, such as Slurm.
     pub queued_for: Option<Duration>,
     /// The time after its start by which the agent must have exited.
     pub time_limit: Option<Duration>,
-    /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and
-    /// otherwise as long as they need.
+    /// How long running shards get to finish when the agent stops. By default, they get a tenth of `time_limit` if the
+    /// agent stops because of that limit, and otherwise as long as they need.
     pub drain_timeout: Option<Duration>,
 }
 
 impl RunOptions {
-    /// Returns how long the agent tries to reach a hub. A pool's machine waits for as long as it has queued, because
-    /// its replacement would have to queue again.
+    /// Returns how long the agent tries to reach a hub, or `None` if it never gives up. An agent whose machine came
+    /// from a batch system tries for about as long as that machine was queued, because a replacement would have to
+    /// queue again.
     fn connect_timeout(&self) -> Option<Duration> {
         let idle_timeout = self.idle_timeout?;
         let Some(queued_for) = self.queued_for else { return Some(idle_timeout) };
@@ -69,7 +77,8 @@ pub enum RunError {
     NeverConnected,
 }
 
-/// When a time limit makes the agent drain, and abandon what is left.
+/// The times at which an agent with a time limit stops taking new shards (`drain_at`), and abandons those that are
+/// still running (`stop_at`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct Schedule {
     drain_at: Option<Instant>,
@@ -110,7 +119,10 @@ impl Fleet {
         let data = &config.data;
         let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
         if options.token.is_some() && !needs_enrolment {
-            tracing::info!("this agent has already enrolled, and keeps its identity and its provider");
+            tracing::info!(
+                "this agent has already enrolled, and keeps its identity and its provider; the token is not used to \
+                 enrol it again"
+            );
         }
         if let (Some(hub), Some(token)) = (&config.hub, &mut options.token) {
             hub.add_to(&mut token.hubs);
@@ -119,7 +131,7 @@ impl Fleet {
             if needs_enrolment && let Some(token) = &options.token {
                 tokio::select! { biased;
                     Some(()) = stop_requests.next() => {
-                        tracing::info!("stopped before enrolling");
+                        tracing::info!("the agent was stopped before enrolling with the hub");
                         return Ok(());
                     }
                     () = until(schedule.drain_at) => return Err(RunError::NeverConnected),
@@ -176,7 +188,8 @@ fn needs_enrolment(data: &Path, token: Option<&Token>) -> Result<bool, RunError>
     }
 }
 
-/// Waits until it is time for an agent to go, and then drains it.
+/// Waits until the agent is asked to stop, nears its time limit or has been idle for too long, and then drains it.
+/// Meanwhile it logs periodic summaries of the agent's work.
 async fn supervise(
     agent: &AgentHandle,
     options: &RunOptions,
@@ -199,7 +212,7 @@ async fn supervise(
                 on_ready();
             }
             () = until(schedule.drain_at) => match idle_since {
-                Some(_) => break "the time limit is near",
+                Some(_) => break "the agent's time limit is near",
                 None => {
                     abandon(agent).await;
                     return Err(RunError::NeverConnected);
@@ -267,7 +280,8 @@ async fn drain(
     }
 }
 
-/// When shards are next summarised, and the counts at the last summary.
+/// The state of the periodic log line about the agent's shards: when the next line is due, and the counts when the last
+/// one was written.
 struct Summary {
     at: Instant,
     counts: ShardCounts,
@@ -296,7 +310,8 @@ async fn abandon(agent: &AgentHandle) -> Stopped {
     agent.stop();
     tokio::time::timeout(STOP_DEADLINE, agent.ended()).await.unwrap_or_else(|_| {
         agent.abort();
-        tracing::info!(agent = %agent.agent_id(), "stopped without telling the hub");
+        tracing::info!(agent = %agent.agent_id(), "stopped without telling the hub, because an orderly stop took too \
+            long");
         Stopped::Stopped
     })
 }

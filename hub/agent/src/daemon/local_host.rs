@@ -20,7 +20,8 @@ use tokio::sync::watch;
 pub(super) struct LocalHost {
     pub work: Work,
     pub stored: Stored,
-    /// The state as it was last saved, for the monitor.
+    /// Publishes the agent's state as it was last saved, so that a periodic check can restore `agent.toml` if it is
+    /// deleted.
     pub saved: watch::Sender<Stored>,
     pub folder: PathBuf,
     pub storage: Arc<Storage>,
@@ -129,14 +130,16 @@ impl Host for LocalHost {
         self.work.drain();
     }
 
-    /// Saves the session's epoch. If the cluster was recovered or restored, which changes its incarnation, also adopts
-    /// the hub's record of this agent's hash chain.
+    /// Saves the number (epoch) of the session that has just begun. If the cluster was recovered or restored since the
+    /// last session, it may have lost recent results. The agent then also replaces its hash chain of delivered results
+    /// with the hub's version.
     fn save_session(&mut self, welcome: &Welcome) {
         epoch_file::save(&self.folder, welcome.epoch);
         self.work.incarnation = welcome.incarnation;
         if self.stored.incarnation != welcome.incarnation {
             if self.stored.position > 0 || welcome.position > 0 {
-                tracing::warn!(agent = %self.stored.agent, "resynchronising: the cluster was recovered or restored");
+                tracing::warn!(agent = %self.stored.agent, "the cluster was recovered or restored, so the agent adopts \
+                    the hub's record of the results that it has delivered");
             }
             self.stored.incarnation = welcome.incarnation;
             self.stored.position = welcome.position;
@@ -153,7 +156,8 @@ impl Host for LocalHost {
         self.phase.send_replace(Phase::Ready);
     }
 
-    /// Saves the hub's new list of addresses, together with the fallback and the preferred one. Ignores an empty list.
+    /// Saves the hub's new list of node addresses, after adding the fallback URL from the token and the address that
+    /// the owner prefers. Ignores an empty list.
     fn hubs_changed(&mut self, hubs: &[HubAddress]) {
         let mut hubs = self.stored.with_fallback(hubs);
         if hubs.is_empty() {

@@ -1,6 +1,8 @@
-//! An address that the cluster does not advertise: that of a reverse proxy, or of a hub that has moved or was restored.
+//! A hub address that the agent's owner supplies because the cluster does not advertise it, such as the address of a
+//! reverse proxy, or of a hub that has moved or was restored.
 //!
-//! The agent trusts a hub for its key, not for its address, so any known key is good at any address.
+//! The agent authenticates a node by its public key, not by its address, so it accepts any key that it knows at any
+//! address.
 
 use forge_event::digest::unhex;
 use forge_protocol::HubAddress;
@@ -37,7 +39,7 @@ impl FromStr for PreferredHub {
             return Ok(PreferredHub { address: String::new(), url: place.into(), public_key });
         }
         if place.contains('/') {
-            return Err("expected 64 hex digits after `/`");
+            return Err("expected 64 hex digits after `/`, which are the node's public key");
         }
         let (host, port) = place.rsplit_once(':').ok_or(INVALID_ADDRESS)?;
         if host.is_empty() || !port.parse::<u16>().is_ok_and(|port| port > 0) {

@@ -9,7 +9,7 @@ use forge_protocol::{AgentToHub, EnrolRejection};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Holds the new key until the hub has confirmed it.
+/// The file that holds the agent's new key until the hub has confirmed the replacement.
 const NEW_KEY_FILE: &str = "agent.key.new";
 
 /// Why a key could not be replaced. It is always safe to retry.
@@ -27,7 +27,7 @@ pub enum ReplaceKeyError {
     Rejected(EnrolRejection),
     #[error(transparent)]
     Hub(EnrolError),
-    #[error("cannot replace {path}")]
+    #[error("cannot replace the agent's key file {path}")]
     File { path: PathBuf, source: io::Error },
 }
 

@@ -1,4 +1,5 @@
-//! The file that holds the epoch of the agent's last session, by which the hub recognises an outdated copy of it.
+//! The file that holds the number (epoch) of the agent's last session. The hub uses that number to recognise an agent
+//! that runs from an outdated copy of the data directory.
 //!
 //! It changes with every session, so it is kept apart from `agent.toml` and never synced. Losing it is harmless: the
 //! agent then has to wait until its previous session has timed out.

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 const VAR_TMP: &str = "/var/tmp";
-/// The variables that Slurm, PBS, LSF, Grid Engine, HTCondor, Flux and OAR set in an allocation.
+/// The environment variables that Slurm, PBS, LSF, Grid Engine, HTCondor, Flux and OAR set inside a batch job.
 const BATCH_VARIABLES: &str = "SLURM_JOB_ID PBS_JOBID LSB_JOBID SGE_TASK_ID _CONDOR_SCRATCH_DIR FLUX_JOB_ID OAR_JOB_ID";
-/// The variables in which sites name an allocation's scratch space, the most specific first.
+/// The environment variables with which HPC sites tell a batch job where its scratch space is, the most specific first.
 const SCRATCH_VARIABLES: &str = "SLURM_TMPDIR PBS_JOBFS _CONDOR_SCRATCH_DIR LOCAL_SCRATCH TMPDIR";
 /// The file systems that are in memory or on a network. Source: `statfs(2)`, and the vendors' headers.
 const NOT_LOCAL_DISKS: [u32; 14] = [
@@ -47,7 +47,8 @@ pub fn state_root() -> PathBuf {
     best_of(in_home.into_iter().chain([var_tmp_root()])).unwrap_or_else(var_tmp_root)
 }
 
-/// Returns whether `root` is the folder that stands in for an unsuitable home directory.
+/// Returns whether `root` is this user's folder in `/var/tmp`, which is used for agents' data when the home directory
+/// is not writable or not on a local disk.
 pub(crate) fn replaces_home(root: &Path) -> bool {
     root == var_tmp_root()
 }
@@ -91,7 +92,10 @@ pub(crate) fn secure_root_of(path: &Path) -> io::Result<()> {
     if is_own_folder(root) {
         Ok(())
     } else {
-        Err(io::Error::other(format!("{} is not this user's own; choose another directory", root.display())))
+        Err(io::Error::other(format!(
+            "{} is not this user's own directory: it belongs to another user or is a link; choose another directory",
+            root.display()
+        )))
     }
 }
 

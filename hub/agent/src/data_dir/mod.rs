@@ -1,4 +1,5 @@
-//! The agent's data directory, which contains `agent.key`, `agent.toml`, the last epoch and the running shards.
+//! The agent's data directory. It contains the agent's key (`agent.key`), its state (`agent.toml`), the number of its
+//! last session and the list of its running shards.
 
 pub(crate) mod epoch_file;
 pub mod location;
@@ -38,20 +39,23 @@ pub struct Stored {
     pub provider: ProviderId,
     /// The cluster ID.
     pub cluster: Digest,
-    /// What the agent's token called the cluster, if the token was made before the cluster had its ID.
+    /// The provisional cluster ID in the agent's enrolment token, if the token was created before the cluster had its
+    /// final ID.
     pub cluster_alias: Option<Digest>,
     /// Known hubs.
     pub hubs: Vec<HubAddress>,
     /// A URL from the token that the cluster does not advertise, such as that of a reverse proxy.
     pub fallback_url: Option<String>,
-    /// The incarnation of the cluster that the chain belongs to.
+    /// Identifies the cluster's life since its last recovery or restore (its incarnation). `position` and `chain` are
+    /// valid only within that period.
     pub incarnation: EventIndex,
-    /// The length of the chain of acknowledged results; `chain` is its hash.
+    /// The number of this agent's results that the hub has acknowledged. `chain` is the running hash of those results.
     pub position: u64,
     pub chain: [u8; 32],
 }
 
-/// Other releases read this file too, so a new field needs a default, and unknown fields are ignored.
+/// The format of `agent.toml`. Other releases read this file too, so a new field needs a default, and unknown fields
+/// are ignored.
 #[derive(Serialize, Deserialize)]
 struct AgentFile {
     agent: String,
@@ -114,8 +118,8 @@ impl Stored {
         token.cluster == self.cluster || Some(token.cluster) == self.cluster_alias
     }
 
-    /// Returns `hubs`, followed by an entry for the fallback URL. That entry has a UDP address too, so that the URL is
-    /// used only where UDP fails.
+    /// Returns `hubs`, followed by an entry for the fallback URL from the enrolment token, if there is one. That entry
+    /// also gets the first node's UDP address, so that the URL is used only if UDP fails.
     pub(crate) fn with_fallback(&self, hubs: &[HubAddress]) -> Vec<HubAddress> {
         let mut all = hubs.to_vec();
         if let Some(url) = &self.fallback_url
@@ -127,8 +131,9 @@ impl Stored {
         all
     }
 
-    /// Adds a token's addresses to `agent.toml`, so that a new token leads an agent to a hub that has moved. The
-    /// token's keys are ignored, because it may predate the removal of a node.
+    /// Adds a token's node addresses to `agent.toml`, so that an enrolled agent can be given a new token to find a hub
+    /// that has moved. The token's public keys are ignored, because the token may list a node that has since been
+    /// removed.
     pub(crate) fn add_addresses(folder: &Path, token: &Token) -> Result<(), StoreError> {
         let before = Stored::load(folder)?;
 

@@ -9,10 +9,12 @@ use std::path::{Path, PathBuf};
 
 /// The file's name in the data directory.
 pub(crate) const NAME: &str = "running";
-/// A record is a job, a shard and an attempt, in little endian. Attempts count from 1, so zeros are a free record.
+/// The size of one record in the file of running shards: a job ID, a shard number and an attempt number, in little
+/// endian. Attempts count from 1, so a record of all zeros is free.
 const RECORD_BYTES: usize = 8 + 4 + 2;
 
-/// Keeps the file up to date. This is best effort: errors only cost the crash report.
+/// Maintains the file that lists the agent's running shards, so that they can be reported to the hub after a crash. I/O
+/// errors are ignored, because they only make that report incomplete.
 #[derive(Debug)]
 pub(crate) struct RunningFile {
     path: PathBuf,

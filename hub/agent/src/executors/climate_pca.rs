@@ -14,7 +14,8 @@ use forge_kernels::host::{Host, Stop};
 use forge_spec::encoding::decode;
 use std::time::Duration;
 
-/// The reader gets this long for a slab, plus a second per [`READ_RATE_MIN`] bytes of the file.
+/// The time limit for reading one range of samples from a NetCDF file. It is extended by one second for every
+/// [`READ_RATE_MIN`] bytes of the file.
 const SLAB_TIME: Duration = Duration::from_secs(120);
 const READ_RATE_MIN: u64 = 1 << 20;
 const MESSAGE_BYTES_MAX: u64 = 64 << 10;
@@ -70,10 +71,11 @@ fn read_slab(
             && !slab.is_empty()
             && (slab.len() as u64).is_multiple_of(source.sample_bytes())
     };
-    Ok((source.filter(is_valid).ok_or_else(|| unreadable("its metadata contradicts its data"))?, slab))
+    Ok((source.filter(is_valid).ok_or_else(|| unreadable("the variable's metadata contradicts its data"))?, slab))
 }
 
-/// Reads the [`Answer`] of a reader that has exited.
+/// Reads the [`Answer`] that the sandboxed NetCDF reader printed before it exited, and returns any failure that it
+/// reports.
 fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
     if disk::is_full(scratch.base()) {
         return Err(disk::full_fault("the NetCDF reader could not write its output").into());

@@ -14,7 +14,8 @@ fn simulate_with_other_seed(payload: &[u8], host: &mut dyn AgentHost) -> Result<
     monte_carlo::run(&Payload { seed: !payload.seed, ..payload }.encode(), host)
 }
 
-/// Runs commands, and then adds a line to their output.
+/// An executor for demos and tests that runs commands normally, and then falsifies their results by adding a line to
+/// their stdout.
 pub(super) struct FalsifiedCommands(pub Commands);
 
 impl Executor for FalsifiedCommands {

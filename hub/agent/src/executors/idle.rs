@@ -28,7 +28,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<T: Send + 'static> Idle<T> {
-    /// Returns a pool that calls `may_stay` every second with each value and the time for which it has been idle.
+    /// Creates a pool of at most `count_max` values. Every second, it calls `may_stay` with each value and the time for
+    /// which that has been idle, and drops the value if the answer is `false`.
     pub fn new(count_max: usize, may_stay: fn(&mut T, Duration) -> bool) -> Arc<Self> {
         let state = Mutex::new(State { entries: Vec::new(), has_sweeper: false });
         Arc::new(Idle { count_max, may_stay, state, eviction: Mutex::default() })
@@ -73,7 +74,8 @@ impl<T: Send + 'static> Idle<T> {
         drop(evicted);
     }
 
-    /// Evicts the values that may not stay, until none is left.
+    /// Runs on a background thread. Once a second, it drops the values that `may_stay` rejects. It returns when the
+    /// pool is empty or has been dropped.
     fn sweep(pool: &Weak<Self>) {
         loop {
             std::thread::sleep(SWEEP_INTERVAL);

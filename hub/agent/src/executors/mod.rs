@@ -47,7 +47,8 @@ pub fn kinds() -> Vec<&'static str> {
     BUILT_IN.iter().map(|(kind, _)| *kind).chain(TASK_KINDS).collect()
 }
 
-/// What an agent offers to the tasks that run its clients' own code. A size of 0 is unknown.
+/// The settings for running clients' own code (commands and Python calls) on an agent. A size of 0 means that it is
+/// unknown.
 #[derive(Debug, Default)]
 pub struct TaskConfig {
     pub(crate) data: PathBuf,
@@ -57,7 +58,8 @@ pub struct TaskConfig {
     pub(crate) cache_bytes: u64,
     pub(crate) gpus: Arc<gpus::Inventory>,
     pub(crate) allows_network: bool,
-    /// The user whose jobs in place run without a sandbox.
+    /// The user who owns this agent. If this user submits a job that runs directly in the user's own folder, it runs
+    /// without a sandbox.
     pub(crate) owner: Option<forge_event::UserId>,
     pub(crate) secrets: Secrets,
     pub(crate) volumes: Volumes,
@@ -96,7 +98,8 @@ pub(crate) fn prepare(data: &Path, policy: &SandboxPolicy) {
 }
 
 /// Returns the names of the environment variables that decide which software and devices this process would give to
-/// tasks. A service needs them to behave like an agent in this shell.
+/// tasks. They must be copied into a system service for it to behave like an agent that is started from the current
+/// shell.
 pub fn variable_names(policy: &SandboxPolicy) -> Vec<String> {
     const SETTINGS: &str =
         "CUDA_DEVICE_ORDER CUDA_VISIBLE_DEVICES FORGE_SANDBOX_READ LANG LC_ALL MAMBA_EXE NETRC SSL_CLIENT_CERT TZ";

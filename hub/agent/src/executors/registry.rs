@@ -57,16 +57,19 @@ pub trait Executor: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether this payload takes only microseconds, in which case it runs inline on the session's task.
+    /// Whether the shard with this payload takes only microseconds. Such a shard runs directly on the async task that
+    /// serves the connection to the hub, instead of on a compute thread.
     fn is_instant(&self, _payload: &[u8]) -> bool {
         false
     }
 
-    /// Is called before a shard of another executor starts. An executor that keeps anything between its shards has to fit
-    /// that into the placement's room, and clear the shard's GPUs. May block.
+    /// Called before a shard of another executor starts. If this executor keeps idle processes between its shards, it
+    /// must end enough of them that the rest fit into the resources in the placement's `room`, and that none is on the
+    /// starting shard's GPUs. May block.
     fn make_room(&self, _placement: Placement) {}
 
-    /// Ends the idle workers of one group, or all that the executor keeps between shards, and blocks until that is done.
+    /// Ends the idle worker processes of one client's group or, if the group is `None`, everything that the executor
+    /// keeps between shards. Blocks until that is done.
     fn retire_workers(&self, _group: Option<&WorkerGroup>) {}
 
     /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.
@@ -81,7 +84,8 @@ pub trait Executor: Send + Sync + 'static {
 pub struct Registry {
     /// The executors in order of precedence.
     executors: Vec<Arc<dyn Executor>>,
-    /// Whether the executor of commands, which the agent adds when it starts, [lies](Registry::dishonest).
+    /// Whether the executor of commands, which the agent adds when it starts, returns wrong results on purpose. See
+    /// [`Registry::dishonest`].
     pub(super) falsifies_commands: bool,
 }
 
@@ -101,7 +105,7 @@ impl Registry {
         self
     }
 
-    /// Adds an executor over which all others take precedence.
+    /// Adds an executor with the lowest precedence. It is used only if no other executor has the same kind and version.
     pub(super) fn add_fallback(&mut self, executor: impl Executor) {
         self.executors.push(Arc::new(executor));
     }
@@ -111,13 +115,16 @@ impl Registry {
         BTreeSet::from_iter(self.executors.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
     }
 
-    /// Returns what an agent with these executors advertises. It adds the executors of tasks when it starts.
+    /// Returns the features that an agent with these executors advertises to the hub: each executor's kind and version,
+    /// and the features of tasks. The latter are always included, because the agent adds the executors of tasks when it
+    /// starts.
     pub fn features(&self) -> Features {
         let versions = self.executors.iter().map(|executor| Features::adapter(executor.kind(), executor.version()));
         versions.chain(TASK_FEATURES.iter().chain([Features::PREEMPT]).map(String::from)).collect()
     }
 
-    /// Returns the first of a task's features that this build does not know.
+    /// Returns the first of the features that a task has `needed` that this version of the agent does not support, or
+    /// `None` if it supports them all.
     pub(crate) fn unknown_feature(needed: &Features) -> Option<&str> {
         needed.first_missing_from(&TASK_FEATURES)
     }

@@ -20,7 +20,8 @@ const VALUE_BYTES_MIN: usize = 8;
 pub struct Secrets {
     /// The secrets' values, by project (as the owner wrote it) and name.
     values: BTreeMap<(String, String), String>,
-    /// The files that values were read from, each with its stamp at that time.
+    /// The files from which secrets were read, each with its size, mode and modification time at that moment, by which
+    /// a later change is detected.
     files: Vec<(String, Option<Stamp>)>,
 }
 
@@ -56,7 +57,8 @@ impl Secrets {
         Ok(secrets)
     }
 
-    /// Reports the files that have changed. They are not read again, because warm workers would print the old values unmasked.
+    /// Returns a warning for each secret whose file has changed since the agent started. The files are not read again:
+    /// idle Python workers still have the old values, which would then not be masked in their output.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let changed = self.files.iter().filter(|(path, stamp)| Stamp::of(path).is_some_and(|now| Some(now) != *stamp));
         let remedy = "restart the agent to give tasks the new value";
@@ -81,7 +83,8 @@ impl Secrets {
     }
 }
 
-/// Returns what the owner offers under a name to the project of an attempt.
+/// Looks up the secret or volume that the agent's owner offers under `name` to the project of `attempt`. `offers` is
+/// keyed by (project, name).
 pub(super) fn offered<'a, T>(
     offers: &'a BTreeMap<(String, String), T>,
     name: &str,
@@ -97,7 +100,8 @@ pub(super) fn offered<'a, T>(
         .map(|(_, value)| value)
 }
 
-/// Splits `[PROJECT:]NAME`.
+/// Splits `[PROJECT:]NAME` into the project and the name. The project must be one of `projects`, and may be omitted if
+/// that list has only one entry.
 pub fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a str, &'a str), String> {
     match (target.rsplit_once(':'), projects) {
         (Some((project, name)), _) if projects.iter().any(|allowed| allowed == project) => Ok((project, name)),
@@ -117,7 +121,10 @@ fn read_one(
     let (project, name) = split_project(target, projects)?;
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     if !is_word || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.starts_with("FORGE_") {
-        return Err("a name consists of letters, digits and underscores, and does not start with FORGE_".into());
+        return Err(format!(
+            "a secret's name must consist of 1 to {NAME_BYTES_MAX} letters, digits and underscores, and must not start \
+             with FORGE_"
+        ));
     }
     let value = match source.map(|source| source.strip_prefix('@')) {
         None => std::env::var(name).map_err(|_| format!("set the environment variable {name}, or use {name}=@FILE"))?,
@@ -129,7 +136,7 @@ fn read_one(
         }
     };
     if !(VALUE_BYTES_MIN..=VALUE_BYTES_MAX).contains(&value.len()) || value.contains('\0') {
-        return Err("the value must be text of between 8 bytes and 64 KiB".into());
+        return Err("a secret's value must be text of between 8 bytes and 64 KiB".into());
     }
     Ok(((project.into(), name.into()), value))
 }

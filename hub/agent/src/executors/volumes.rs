@@ -39,7 +39,7 @@ struct Declared {
     is_nested: AtomicBool,
 }
 
-/// A volume as it was last found.
+/// A folder that the agent's owner offers to tasks, as the agent found it when it last checked.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Volume {
     pub(crate) name: String,
@@ -57,7 +57,7 @@ enum Withheld {
     Hidden(PathBuf),
     #[error("would let tasks change {}, from which the agent runs programs outside the sandbox", .0.display())]
     Software(PathBuf),
-    #[error("lies inside a writable one")]
+    #[error("lies inside a writable volume, where a task could redirect it with a symbolic link")]
     Nested,
     #[error("is not a folder with a UTF-8 path")]
     NotAFolder,
@@ -93,10 +93,10 @@ impl Volumes {
             text.split_once('=').ok_or("expected NAME=PATH, or NAME=PATH:rw if tasks may change it")?;
         let (project, name) = split_project(target, projects)?;
         if !is_volume_name(name) {
-            return Err("a name consists of up to 64 letters, digits, hyphens and underscores".into());
+            return Err("a volume's name must consist of up to 64 letters, digits, hyphens and underscores".into());
         }
         if self.declared.iter().any(|volume| volume.project == project && volume.name == name) {
-            return Err("the name is used twice".into());
+            return Err("the name is used twice for this project; give each volume its own name".into());
         }
         let path = Path::new(folder.strip_suffix(WRITABLE).or(folder.strip_suffix(":ro")).unwrap_or(folder));
         self.declared.push(Arc::new(Declared {
@@ -146,8 +146,11 @@ impl Volumes {
                     "check its permissions and its mount, or remove `:rw`",
                 ),
                 Ok(volume) if volume.seems_closed_to_nobody(declared.is_writable) => Finding::warning(
-                    format!("{name} has a mode that denies `nobody`, as whom the sandboxed tasks of root run"),
-                    "give `nobody` access, or start the agent as an ordinary user",
+                    format!(
+                        "{name} has a mode that denies `nobody`, the user that sandboxed tasks run as when the agent \
+                         runs as root"
+                    ),
+                    "give the user `nobody` access to the volume, or start the agent as an ordinary user",
                 ),
                 Ok(volume) if !declared.is_writable && is_empty(&volume) => {
                     Finding::warning(format!("{name} is empty"), "if it is a mount point, mount its file system")
@@ -164,8 +167,10 @@ impl Volumes {
         self.available.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what [`CommandConsent::volumes`](forge_event::CommandConsent::volumes) lists. If they do not all fit,
-    /// names come before paths.
+    /// Returns the list of volumes that the agent advertises to the hub in
+    /// [`CommandConsent::volumes`](forge_event::CommandConsent::volumes): a (project, name) pair for each available
+    /// volume, and a (project, path) pair for each writable one. If the list would be too long, paths are dropped
+    /// first.
     pub(crate) fn names(&self) -> Vec<(String, String)> {
         let available = self.available();
         let writable = available.iter().filter(|(_, volume)| volume.mount.is_writable);
@@ -174,7 +179,8 @@ impl Volumes {
         Vec::from_iter(BTreeSet::from_iter(all.take(WORDS_MAX)))
     }
 
-    /// Returns every available volume of an attempt's project, writable if possible, and also at its real path.
+    /// Returns every available volume of an attempt's project, writable where that is allowed. A volume whose declared
+    /// path contains links is listed twice, so that it is mounted both at that path and at its real path.
     pub(crate) fn all_for(&self, attempt: &Attempt) -> Vec<Volume> {
         let mut volumes = BTreeMap::new();
         for Declared { name, .. } in self.declared.iter().map(Arc::as_ref) {
@@ -196,7 +202,8 @@ impl Volumes {
         self.available().values().map(|volume| volume.mount.clone()).collect()
     }
 
-    /// Returns the volumes that a job asks for. Each is still the folder that the last refresh has approved.
+    /// Returns the volumes that a job asks for. It fails if one is not available, or if its path has come to lead to a
+    /// different folder since the agent last checked it.
     pub(crate) fn select(&self, wanted: &[String], attempt: &Attempt) -> Result<Vec<Volume>, Stop> {
         let find = |wanted: &String| {
             let volume = offered(&self.available(), wanted, attempt).cloned();
@@ -286,7 +293,12 @@ mod tests {
         std::fs::create_dir_all(root.path().join("out/a")).expect("create a directory");
         std::os::unix::fs::symlink("/etc", root.path().join("out/a/link")).expect("create a link");
         let findings = volumes.refresh(&policy);
-        assert!(findings[0].summary.ends_with("inside a writable one"), "{findings:?}");
+        assert!(
+            findings[0]
+                .summary
+                .ends_with("inside a writable volume, where a task could redirect it with a symbolic link"),
+            "{findings:?}"
+        );
         assert_eq!(Vec::from_iter(volumes.names().into_iter().map(|(_, name)| name))[1..], ["out", "out:rw"]);
     }
 }

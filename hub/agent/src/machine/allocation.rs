@@ -19,7 +19,8 @@ pub struct Allocation {
 }
 
 impl Allocation {
-    /// Returns the allocation in which this process runs, if there is one.
+    /// Returns the resources that Slurm has allocated to the job in which this process runs, or `None` outside a Slurm
+    /// job.
     pub fn this() -> Option<Allocation> {
         Allocation::from_variables(|name| std::env::var(name).ok())
     }
@@ -51,7 +52,10 @@ impl Allocation {
         match tool::run(&mut squeue, SQUEUE_TIMEOUT) {
             Ok(listing) => time_left_in(&listing, self.job),
             Err(error) => {
-                tracing::warn!("the end of this allocation is unknown without --time-limit: `squeue` {error}");
+                tracing::warn!(
+                    "cannot tell when this Slurm allocation ends, so pass --time-limit to let the agent stop in time: \
+                     `squeue` {error}"
+                );
                 None
             }
         }

@@ -14,7 +14,9 @@ const COPY_BYTES: u64 = 1 << 20;
 /// A disk with less free space than this counts as full, because a failed write can leave a little unused.
 const FULL_BYTES: u64 = 64 << 10;
 
-/// Converts an I/O error into a shard failure. Its detail tells whether the cause is a [shortage](super::shortage).
+/// Converts an I/O error into a shard failure whose message starts with `what`. The message includes the operating
+/// system's error number, from which [`shortage`](super::shortage) can later tell that the machine ran out of
+/// something.
 pub(crate) fn fault(code: FailureCode, what: &str, error: &io::Error) -> Fault {
     Fault::new(code, format!("{what}: {error}"))
 }
@@ -27,7 +29,7 @@ pub(crate) fn full_fault(detail: &str) -> Fault {
 /// Returns the free space on the disk that contains `folder`, if known. A disk without free inodes has none.
 pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
-    // Some file systems never report a free inode, hence the trial.
+    // Some file systems always report zero free inodes, so confirm the shortage by trying to create a file.
     let is_refused = || tempfile::tempfile_in(folder).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
     if disk.f_files > 0 && disk.f_favail == 0 && is_refused() {
         return Some(0);
@@ -54,8 +56,9 @@ pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
     };
     let owner = std::os::unix::fs::MetadataExt::uid(&existing);
     if ![0, rustix::process::geteuid().as_raw()].contains(&owner) {
-        let detail =
-            format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
+        let detail = format!(
+            "the directory belongs to another user (UID {owner}); run as that user, or use a directory of your own"
+        );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, detail));
     }
     let mode = existing.permissions().mode();
@@ -66,7 +69,8 @@ pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
         let changed = fs::set_permissions(folder, Permissions::from_mode(mode & 0o700));
         match changed {
             Ok(()) => {
-                tracing::warn!(directory = %folder.display(), "restricted the directory to its owner")
+                tracing::warn!(directory = %folder.display(), "restricted the directory to its owner, because its \
+                    permissions gave other users access")
             }
             Err(error) => {
                 tracing::warn!(directory = %folder.display(), %error, "failed to restrict permissions; other users may be able to read the directory")

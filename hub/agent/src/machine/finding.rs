@@ -1,4 +1,5 @@
-//! What a probe has found out about this machine. The monitor logs findings, and `forge doctor` prints them.
+//! The results of an agent's checks of its machine. A running agent logs these findings, and `forge doctor` prints
+//! them.
 
 use serde::Serialize;
 
@@ -15,7 +16,7 @@ pub enum Level {
     Error,
 }
 
-/// One fact about this machine.
+/// The result of one check of the agent's machine: what was found, how serious it is, and how to fix it.
 ///
 /// A finding is logged again whenever its text changes, so the text contains no measurement that fluctuates.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]

@@ -45,8 +45,8 @@ pub fn host_label() -> String {
     if label.trim_matches('.').is_empty() { "localhost".into() } else { label }
 }
 
-/// Returns the folder for temporary files: `TMPDIR`, or the system's while that cannot be written. Batch jobs and
-/// containers often inherit the variable from another machine.
+/// Returns the folder for temporary files. That is `TMPDIR`, or `/tmp` or `/var/tmp` if `TMPDIR` cannot be written,
+/// which is common because batch jobs and containers inherit the variable from another machine.
 pub fn temp_dir() -> PathBuf {
     static WARNING: Once = Once::new();
     let named = std::env::temp_dir();
@@ -73,14 +73,16 @@ pub fn memory_bytes() -> u64 {
     *BYTES
 }
 
-/// Returns whether this process may use fewer CPUs, or over a tenth less memory, than when it first looked.
+/// Returns whether this process's limits have been lowered since it first read them: it may now use fewer CPUs, or over
+/// a tenth less memory.
 pub(crate) fn has_shrunk() -> bool {
     let has_fewer_cpus = std::thread::available_parallelism().is_ok_and(|count| count.get() < cpus() as usize);
     has_fewer_cpus
         || memory_limit(|path| fs::read_to_string(path).ok()).is_some_and(|bytes| bytes < memory_bytes() / 10 * 9)
 }
 
-/// Returns four fifths of the free space on the disk of `folder`, or 0 if that is unknown.
+/// Returns the disk space that an agent uses by default: four fifths of the free space on the disk of `folder`, or 0 if
+/// that is unknown.
 pub fn disk_bytes(folder: &Path) -> u64 {
     folder.ancestors().chain([Path::new(".")]).find_map(disk::free_bytes).unwrap_or(0) / 5 * 4
 }
@@ -97,7 +99,8 @@ fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     files.iter().filter_map(|file| read(file)?.trim().parse().ok()).chain(physical).min()
 }
 
-/// Returns the files with a controller's limit for this process's cgroup and its ancestors.
+/// Returns the paths of the files that hold the limit of a cgroup `controller`, such as `memory`, for this process's
+/// cgroup and all its ancestors. `v1_file` is the file's name under cgroup v1.
 ///
 /// Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`.
 fn cgroup_limit_files(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> Vec<PathBuf> {

@@ -15,8 +15,8 @@ const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Returns whether the file system of `path` answers in time, if only with an error.
 ///
-/// Nothing can interrupt a call into a hung NFS mount, so another thread makes it. A path has at most one such thread,
-/// and while that is overdue, this returns at once.
+/// A call into a hung NFS mount cannot be interrupted, so it is made on another thread. Each path has at most one such
+/// thread. While that thread is stuck past the deadline, this function returns `false` at once.
 pub fn responds(path: &Path) -> bool {
     // NFS answers `stat` from its cache, whereas `statvfs` reaches the server.
     answers_within(path, RESPONSE_DEADLINE, |path| _ = rustix::fs::statvfs(path))
@@ -61,7 +61,8 @@ pub enum Unavailable {
 }
 
 impl Unavailable {
-    /// Returns the finding about a path that is called `name`.
+    /// Returns an error finding that says why the path is unavailable and how to fix that. `name` describes the path,
+    /// and starts the message.
     pub fn finding(&self, name: &str) -> Finding {
         let remedy = match self {
             Unavailable::Hung => "check the file server, and the network to it".into(),
@@ -103,7 +104,8 @@ impl FileSystem {
     }
 }
 
-/// A path that the agent depends on.
+/// A path that the agent depends on, such as its data directory or a volume. It remembers where the path was mounted,
+/// so that it can detect when that file system has been unmounted.
 #[derive(Debug)]
 pub struct Location {
     pub path: PathBuf,
@@ -132,8 +134,9 @@ impl Location {
         self.find_in(&real, &read("/proc/self/mounts"), &read("/etc/fstab"))
     }
 
-    /// Returns the innermost of the `mounts` that contains the path `real`. Fails if `fstab` or the previous call says
-    /// that another should be mounted further in.
+    /// Returns the file system that contains the path `real`, which is the deepest matching entry in the table
+    /// `mounts`. Fails if a deeper mount point on the path is not mounted, although `fstab` lists it or the previous
+    /// call found it mounted.
     fn find_in(&self, real: &Path, mounts: &str, fstab: &str) -> Result<FileSystem, Unavailable> {
         let mounted = FileSystem::above(real, mounts).into_iter().max_by_key(|entry| entry.point.components().count());
         let Some(mounted) = mounted else { return Ok(FileSystem::default()) };

@@ -1,4 +1,5 @@
-//! The signs that this machine has run out of something that its shards share.
+//! Detects whether a failure was caused by this machine running out of a resource that all its shards share: disk
+//! space, memory, processes or file descriptors.
 
 use forge_event::FailureCode;
 use rustix::io::Errno;
@@ -10,7 +11,8 @@ use std::path::Path;
 /// The file descriptors that the agent needs for itself, and for each running task.
 const OWN_FILES: u64 = 64;
 const FILES_PER_TASK: u64 = 12;
-/// A disk with less free space than this may have been full a moment ago.
+/// A disk with less free space than this counts as nearly full. It may have been completely full a moment ago, when a
+/// task failed.
 const LOW_DISK_BYTES: u64 = 1 << 30;
 
 const ERRORS: [(Errno, FailureCode); 6] = [
@@ -22,7 +24,9 @@ const ERRORS: [(Errno, FailureCode); 6] = [
     (Errno::AGAIN, FailureCode::AgentOutOfProcesses),
 ];
 
-/// How the C library, dash, BusyBox and Python report the shortages that this machine can confirm afterwards.
+/// Error messages with which the C library, dash, BusyBox and Python report that disk space or processes have run out,
+/// each with the matching failure code. The list has only shortages that the agent can confirm afterwards by examining
+/// its machine.
 const MESSAGES: [(&str, FailureCode); 6] = [
     ("No space left on device", FailureCode::AgentDiskFull),
     ("Disk quota exceeded", FailureCode::AgentDiskFull),
@@ -32,20 +36,23 @@ const MESSAGES: [(&str, FailureCode); 6] = [
     ("can't start new thread", FailureCode::AgentOutOfProcesses),
 ];
 
-/// Returns the shortage behind one of the agent's own failures, from the number of the system error in its `detail`.
+/// Looks for an operating system error number in `detail`, the message of one of the agent's own failures. If the
+/// number means that the machine ran out of disk space, memory, processes or file descriptors, returns the failure code
+/// for that shortage.
 pub fn of_error(detail: &str) -> Option<FailureCode> {
     // Only the last number counts, because a client chooses the names of files that come before it.
     let (_, rest) = detail.rsplit_once("(os error ")?;
     let number: i32 = rest.split_once(')')?.0.parse().ok()?;
     let (errno, code) = ERRORS.into_iter().find(|(errno, _)| errno.raw_os_error() == number)?;
-    // The limits on namespaces have the error of a full disk. Source: unshare(2).
+    // Reaching the limit on namespaces gives the same error number as a full disk. Source: unshare(2).
     if errno == Errno::NOSPC && detail.contains(" namespace: ") {
         return Some(FailureCode::AgentOutOfProcesses);
     }
     Some(code)
 }
 
-/// Returns the message with which a program has complained of a shortage, and its code.
+/// Searches a program's output for an error message that says that disk space or processes ran out. Returns the message
+/// that was found, and the failure code for that shortage.
 pub fn of_output(text: &str) -> Option<(&'static str, FailureCode)> {
     MESSAGES.into_iter().find(|(message, _)| text.contains(*message))
 }
@@ -60,7 +67,8 @@ pub fn is_low_on_disk(folder: &Path) -> bool {
     super::disk::free_bytes(folder).is_some_and(|free| free < LOW_DISK_BYTES) || write().is_err()
 }
 
-/// Returns whether a quarter of a limit on threads that the agent shares with its tasks is in use.
+/// Returns whether the agent may be short of processes: at least a quarter of a limit on processes and threads that it
+/// shares with its tasks (of a cgroup, or `ulimit -u`) is in use.
 pub fn is_low_on_processes() -> bool {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let number = |path: &Path| read(path)?.trim().parse::<u64>().ok();
@@ -82,7 +90,8 @@ pub fn oom_kill_count() -> Option<u64> {
     counters.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
 }
 
-/// Returns how many tasks this process has the file descriptors for, but at least 1.
+/// Returns how many tasks the agent can run at once without exceeding its limit on open files. The result is at least
+/// 1.
 pub fn tasks_max() -> u64 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     (limit.saturating_sub(OWN_FILES) / FILES_PER_TASK).max(1)

@@ -7,10 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long to wait before retrying a failed program that has not changed. A missing dependency may have appeared.
+/// How long the agent waits before it again tries a helper program, such as ffmpeg, that failed its test and has not
+/// changed since. A missing dependency may have been installed meanwhile.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The size, mode and modification time of a file. Unlike its device and inode, they survive a reboot everywhere.
+/// The size, mode and modification time of a file, which are compared to detect that it has changed. Device and inode
+/// numbers are not used, because on some file systems they change at a reboot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stamp {
     mode: u32,
@@ -49,12 +51,13 @@ struct Answer<T> {
 }
 
 impl<T: Clone> Memo<T> {
-    /// Returns a memo that has no cached value yet.
+    /// Creates a cache that has no value yet.
     pub const fn empty() -> Memo<T> {
         Memo(Mutex::new(None))
     }
 
-    /// Returns the last answer if `programs` are unchanged and it still `holds` at its age. Otherwise calls `probe`.
+    /// Returns the cached value if none of the files in `programs` has changed, and `holds` accepts the value and its
+    /// age. Otherwise calls `probe` to compute a new value, and caches that.
     pub fn get(&self, programs: &[PathBuf], holds: impl Fn(&T, Duration) -> bool, probe: impl FnOnce() -> T) -> T {
         let programs = Vec::from_iter(programs.iter().map(|path| (path.clone(), Stamp::of(path))));
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,5 @@
-//! Runs a program of the agent's owner outside the sandbox.
+//! Runs a trusted program that is installed on this machine, such as `nvidia-smi` or `squeue`, outside the sandbox and
+//! with a timeout.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::ffi::OsStr;

@@ -1,4 +1,4 @@
-//! How often a task is polled. The interval grows while the task shows no activity.
+//! Decides how often a running task's resource usage is measured. The interval grows while the task shows no activity.
 
 use std::time::{Duration, Instant};
 
@@ -7,14 +7,15 @@ pub const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// The polling interval is the time since the task's last activity divided by this.
 const QUIET_TIME_DIVISOR: u32 = 10;
-/// Memory or disk space has to change by this much to count as activity.
+/// A task's use of memory or disk space must change by this much to count as activity, after which the task is measured
+/// more often again.
 pub const ACTIVITY_BYTES_MIN: u64 = 1 << 20;
 
 /// Chooses how often a task is sampled: often after activity, and less often the longer it has been quiet.
 #[derive(Debug)]
 pub struct Backoff {
     active_at: Instant,
-    /// The task's memory when that last counted as activity.
+    /// The task's memory use at the last sample that counted as activity. New samples are compared with it.
     memory_bytes: u64,
 }
 

@@ -1,7 +1,8 @@
-//! A cgroup for each runner, where the agent may create them. It limits memory, CPU time and the number of processes.
+//! Creates a Linux cgroup for each sandbox, if the agent is allowed to. The cgroup limits the memory, CPU time and
+//! number of processes of the sandbox's tasks.
 //!
-//! The kernel then counts all resident memory, and at once. The supervisor samples all the same, for the peak and for
-//! swap.
+//! With a cgroup, the kernel counts all resident memory and enforces the limit immediately. The supervisor process
+//! still samples a task's memory, to measure its peak and to count swap.
 //!
 //! Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/`, and systemd's
 //! `CGROUP_DELEGATION.md`.
@@ -25,13 +26,14 @@ const PAGE_CACHE_BYTES: u64 = 32 << 20;
 const CPU_PERIOD_US: u64 = 100_000;
 /// Maximum number of processes and threads for each reserved CPU.
 const PROCESSES_PER_CPU_MAX: u64 = 1024;
-/// A build has a task's CPU weight divided by this. At idle priority, it would time out on every busy agent.
+/// The build of a software environment gets a task's CPU weight divided by this, so that running tasks have priority.
+/// It does not run at idle priority, because it would then time out on every busy agent.
 const BUILD_WEIGHT_DIVISOR: u32 = 4;
-/// An empty cgroup of this age has lost its supervisor.
+/// A sandbox's cgroup that is empty and this old was left behind by a process that was killed, and is removed.
 const STALE_AFTER: Duration = Duration::from_secs(60);
 const SYSTEMCTL_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// The cgroup in which this process can create others.
+/// The cgroup under which this process creates the cgroups of its sandboxes, or the reason why it cannot create any.
 static PARENT: LazyLock<io::Result<Cgroup>> = LazyLock::new(take_over);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -80,7 +82,8 @@ pub struct Cgroup {
     is_v2: bool,
 }
 
-/// Returns the cgroup in which this process can create others. The first call finds it.
+/// Returns the cgroup under which this process creates the cgroups of its sandboxes, or `None` if it cannot create any.
+/// The first call finds and prepares that cgroup.
 pub fn parent() -> Option<&'static Cgroup> {
     PARENT.as_ref().ok()
 }
@@ -91,7 +94,10 @@ pub fn findings() -> Vec<Finding> {
     let parent = match &*PARENT {
         Ok(parent) => parent,
         Err(reason) => {
-            let summary = format!("memory limits are sampled, and CPU time is not limited: {reason}");
+            let summary = format!(
+                "tasks get no cgroups, so their memory limits are sampled (checked only periodically), and CPU time is \
+                 not limited: {reason}"
+            );
             let remedy = if has_systemd {
                 "install the agent as a service, or start it with `systemd-run --user --scope -p Delegate=yes`"
             } else {
@@ -106,10 +112,17 @@ pub fn findings() -> Vec<Finding> {
         return vec![Finding::ok("the kernel limits each task's memory, CPU time and processes")];
     }
     let remedy = "set `Delegate=cpu memory pids` in the agent's unit and, for a user service, in `user@.service`";
-    vec![Finding::warning(format!("tasks have cgroups, but not these controllers: {missing}"), remedy)]
+    vec![Finding::warning(
+        format!(
+            "tasks have cgroups, but these controllers are missing, so the kernel cannot enforce the matching limits: \
+             {missing}"
+        ),
+        remedy,
+    )]
 }
 
-/// Returns the cgroup beneath which this process can create those of its runners.
+/// Finds this process's own cgroup and prepares it to be the parent of the sandboxes' cgroups. Fails if this process
+/// cannot create cgroups there.
 fn take_over() -> io::Result<Cgroup> {
     let groups = fs::read_to_string("/proc/self/cgroup").context("find this process's cgroup")?;
 
@@ -150,7 +163,9 @@ fn take_over_v2(own: &str) -> io::Result<Cgroup> {
     let path = Path::new(ROOT).join(own);
     let members = fs::read_to_string(path.join("cgroup.procs")).context("read this process's cgroup")?;
     if members.trim() != std::process::id().to_string() {
-        return Err(io::Error::other("this process shares its cgroup with others"));
+        return Err(io::Error::other(
+            "this process shares its cgroup with others, so it cannot create cgroups for its tasks",
+        ));
     }
     check_delegation(own)?;
     // Only a cgroup without processes can pass a controller on, so the agent moves into a child.
@@ -163,8 +178,9 @@ fn take_over_v2(own: &str) -> io::Result<Cgroup> {
     Ok(Cgroup { folders, is_v2: true })
 }
 
-/// Checks that systemd does not manage the inside of a cgroup. Permissions cannot tell: a user can write to those of
-/// all their units, but unless one is delegated, systemd stops all of it when the kernel kills a task for its memory.
+/// Checks that, if `group` belongs to a systemd unit, the unit has `Delegate=yes`, so that the agent may manage the
+/// cgroups inside it. File permissions do not show this, because a user can write to the cgroups of all their units.
+/// Without delegation, systemd stops the whole unit when the kernel kills one task for exceeding its memory limit.
 fn check_delegation(group: &str) -> io::Result<()> {
     let unit = group.rsplit('/').next().unwrap_or_default();
     if !unit.ends_with(".service") && !unit.ends_with(".scope") {
@@ -191,7 +207,8 @@ fn remove_stale(parent: &Path) {
 }
 
 impl Cgroup {
-    /// Names a cgroup for a runner, if the agent has a controller for any of its limits.
+    /// Chooses the name of a new cgroup for a sandbox, without creating it. Returns `None` if the agent has no cgroup
+    /// controller for any of these `limits`.
     pub fn new(limits: Limits) -> Option<Cgroup> {
         let mut child = parent()?.child();
         child.folders.retain(|controller, _| controller.limit(limits).is_some());
@@ -238,7 +255,8 @@ impl Cgroup {
             .context("enter a cgroup")
     }
 
-    /// Returns whether the kernel has been unable to stay within the limit by reclaiming memory.
+    /// Returns whether this cgroup has run out of memory: its processes reached the memory limit, and the kernel could
+    /// not reclaim enough.
     pub fn is_out_of_memory(&self) -> bool {
         let Some(folder) = self.folders.get(&Controller::Memory) else { return false };
         let has_counted = |file: &str, counter: &str| {

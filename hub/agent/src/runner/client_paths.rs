@@ -1,6 +1,8 @@
-//! Decides which of a client's paths a sandbox has too, so that absolute paths work as they do on the client.
+//! Decides which folders of the client can appear in a task's sandbox at the same absolute paths as on the client's
+//! machine, so that programs that use those paths still work.
 //!
-//! A client can name any path. It must never cover anything that the sandbox or the job's software needs.
+//! A client can name any path, so a folder is provided only if it would not hide anything that the sandbox or the job's
+//! software needs.
 
 use super::message::Mount;
 use super::parents;
@@ -13,9 +15,11 @@ const RESERVED: [&str; 12] =
 /// Maximum number of components in a path.
 const DEPTH_MAX: usize = 64;
 
-/// Returns the `wanted` paths that are free in a sandbox with these `readable` paths, `mounts` and `image`.
+/// Returns those of the client's `wanted` paths that can be created in a sandbox without conflicting with its
+/// `readable` paths, its `mounts` or the contents of its `image`.
 ///
-/// The home folder may contain other mounts. It may lie within one of the folders only if that `is_writable`.
+/// The client's home folder is accepted even if other mounts lie inside it. If it lies inside one of the client's other
+/// folders, it is accepted only if those are writable (`is_writable`).
 pub(super) fn select(
     wanted: &ClientPaths,
     readable: &[String],
@@ -41,7 +45,8 @@ pub(super) fn select(
     selected
 }
 
-/// Returns whether a path is absolute and normalized, and hides nothing of the system or of the image.
+/// Returns whether a client's folder may be mounted at `path`. The path must be absolute and normalized, and must not
+/// hide a system folder or anything in the job's container `image`.
 fn is_allowed(path: &str, image: Option<&str>) -> bool {
     let Some(relative) = path.strip_prefix('/').filter(|relative| check_path(relative).is_ok()) else { return false };
     let names = Vec::from_iter(relative.split('/'));

@@ -1,4 +1,5 @@
-//! The confined process: gives up its privileges once, then runs one task after another.
+//! The confined process, which is the part of the runner that is inside the sandbox. It gives up its privileges once,
+//! and then starts one task after another as its supervisor process tells it to.
 
 use super::message::{self, Context, End, Profile, Ready, Report};
 use super::request::{Action, Isolation, ProcessSpec, on_path};
@@ -72,7 +73,8 @@ fn confine(profile: &Profile) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs a program. A worker has a `channel`, and is the runner's last task.
+/// Starts a program, waits for it to end, and reports how it ended. `channel` is given only for a long-lived Python
+/// worker, which gets that socket as its stdin. After such a worker, this process runs no other task.
 fn run(
     program: &ProcessSpec,
     channel: Option<OwnedFd>,
@@ -139,8 +141,9 @@ fn await_group(group: Pid, time_max: Duration) {
     }
 }
 
-/// Waits for all of a task's remaining processes, and returns how the task has ended. SIGTERM ends a wrapper script at
-/// once, so if its program then exits with the checkpoint code, that replaces `end`.
+/// Waits for all processes that remain of a task after SIGTERM, and returns how the task has ended. That is normally
+/// `end`, the way its main process ended. The exception is a wrapper script that SIGTERM killed at once, while the
+/// program that it started went on to save a checkpoint. That program's exit code is then returned instead.
 fn await_orphans(mut end: End) -> End {
     let terminated = End::Signalled(Signal::TERM.as_raw());
     let checkpointed = End::Exited(checkpoint::EXIT_CODE.into());
@@ -192,7 +195,8 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
     Err(Errno::TXTBSY)
 }
 
-/// Tells a script without a `#!` line from a binary for another system.
+/// Returns whether a file looks like text, because its first bytes contain no NUL. This distinguishes a script without
+/// a `#!` line from a binary for another system.
 fn is_text(path: &Path) -> bool {
     let mut head = Vec::new();
     File::open(path).and_then(|file| file.take(80).read_to_end(&mut head)).is_ok() && !head.contains(&0)

@@ -1,4 +1,5 @@
-//! The folders that tasks share in a container that is dedicated to their agent.
+//! Manages `/tmp` and `/dev/shm` for an agent that runs in a container of its own. Its sandbox cannot give each task a
+//! private copy of those folders, so all tasks share them.
 
 use super::process::unavailable;
 use super::{SandboxPolicy, listing, tree, writable};
@@ -14,11 +15,13 @@ static SHARED: Mutex<Shared> = Mutex::new(Shared { user_count: 0, kept: BTreeSet
 
 struct Shared {
     user_count: usize,
-    /// The entries that existed before the current sandboxes started, which cleanup spares.
+    /// The files and folders that were in `/tmp` and `/dev/shm` before the current sandboxes started. The cleanup after
+    /// tasks does not delete them.
     kept: BTreeSet<PathBuf>,
 }
 
-/// A sandbox's use of the [`SHARED_FOLDERS`]. Dropping the last one removes what tasks have left there.
+/// A guard that a sandbox holds while its tasks use the shared `/tmp` and `/dev/shm` ([`SHARED_FOLDERS`]). When the
+/// last guard is dropped, the files that tasks have left there are deleted.
 #[derive(Debug)]
 pub struct SharedFolders(());
 
@@ -43,12 +46,15 @@ impl Drop for SharedFolders {
             return;
         }
         let Ok(entries) = entries() else {
-            tracing::warn!("failed to list what tasks have left");
+            tracing::warn!(
+                "failed to list what tasks have left in /tmp and /dev/shm, so those folders were not cleaned up"
+            );
             return;
         };
         for path in entries.difference(&shared.kept) {
             if let Err(error) = tree::remove(rustix::fs::CWD, path) {
-                tracing::warn!(?path, %error, "failed to remove what a task has left");
+                tracing::warn!(?path, %error, "failed to remove what a task has left in the container's shared /tmp or \
+                    /dev/shm");
             }
         }
     }
@@ -72,14 +78,17 @@ pub fn is_inside() -> bool {
         || ["container", "KUBERNETES_SERVICE_HOST"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
-/// Checks that neither the shared folders nor `/proc` would give away anything of the agent's or its owner's.
+/// Checks that it is safe to use the container itself as the sandbox, in which tasks can access `/tmp`, `/dev/shm` and
+/// `/proc`. None of those may expose the agent's token, its data or its owner's files.
 ///
 /// # Errors
 /// A message that names the problem and its fix.
 pub fn check(policy: &SandboxPolicy, volumes: &[PathBuf]) -> Result<(), String> {
     if !is_inside() {
         return Err(
-            "this is not a container, and tasks would get all of /tmp; if it is one, set `container=other`".into()
+            "this is not a container, so the container sandbox would give tasks all of the machine's /tmp; if the \
+             agent does run in a container, set `container=other` in its environment"
+                .into(),
         );
     }
     if std::env::args_os().any(|word| word == "--token" || word.as_encoded_bytes().starts_with(b"--token=")) {
@@ -94,7 +103,7 @@ pub fn check(policy: &SandboxPolicy, volumes: &[PathBuf]) -> Result<(), String> 
             .or_else(|| writable::exposed_software(policy, &folder));
         if let Some(path) = exposed {
             return Err(format!(
-                "any task could read and change {}; keep it outside {}",
+                "any task could read and change {}; keep it outside {}, which all tasks in this container share",
                 path.display(),
                 folder.display()
             ));
@@ -103,7 +112,9 @@ pub fn check(policy: &SandboxPolicy, volumes: &[PathBuf]) -> Result<(), String> 
         let temporary = crate::machine::temp_dir().canonicalize();
         if rustix::process::geteuid().is_root() && temporary.is_ok_and(|path| path.starts_with(&folder)) {
             return Err(
-                "tasks could reach each other's files; set TMPDIR=/var/tmp, or run as another user than root".into()
+                "tasks could reach each other's files in the shared temporary directory; set TMPDIR=/var/tmp, or run \
+                 as another user than root"
+                    .into(),
             );
         }
     }

@@ -1,4 +1,6 @@
-//! What processes hold through descriptors and mappings, which shows neither in their resident size nor in any folder.
+//! Measures the memory and disk space that a task's processes hold through file descriptors and memory mappings, such
+//! as pipe buffers and deleted files that are still open. This usage shows up neither in their resident size nor in any
+//! folder, so a task could otherwise use it to evade its limits.
 //!
 //! Source: proc_pid_fd(5), proc_pid_fdinfo(5), proc_pid_maps(5), proc_pid_io(5) and proc_net(5).
 
@@ -9,13 +11,15 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::{fs, io};
 
-/// What the kernel keeps for a thread, and for a descriptor or a mapping.
+/// The estimated kernel memory that is charged to a task for each of its threads. `OBJECT_BYTES` is the charge for each
+/// file descriptor or memory mapping.
 const THREAD_BYTES: u64 = 32 << 10;
 const OBJECT_BYTES: u64 = 512;
 /// The default capacities of a pipe and a socket. They are charged in full, because their contents cannot be measured.
 const PIPE_BYTES: u64 = 64 << 10;
 const SOCKET_BYTES: u64 = 256 << 10;
-/// Paths whose deleted files are not disk space: they count as memory, or are libraries that have been upgraded.
+/// A deleted file that a task still has mapped does not count as its disk usage if the path starts with one of these
+/// prefixes. Such files either count as memory, or are system libraries that have been upgraded.
 const NOT_SCRATCH: [&str; 3] = ["/dev/shm/", "/usr/lib", "/lib"];
 /// How many deleted files of unknown size a task may hold before its disk usage is estimated more strictly. A few are
 /// normal, because runtimes unpack libraries, load them and delete them.
@@ -30,7 +34,8 @@ pub struct HeldMemory {
     pub shared_bytes: u64,
 }
 
-/// The findings of one scan. Objects are listed by their inode numbers, so that each counts once.
+/// The kernel objects and deleted files that one scan has found a task's processes to hold. They are keyed by inode
+/// number, so an object that several processes share counts once.
 #[derive(Default)]
 pub struct Held {
     object_bytes: u64,
@@ -40,14 +45,16 @@ pub struct Held {
     shared: BTreeMap<u64, u64>,
     /// Deleted files, with their sizes if those can be seen.
     deleted: BTreeMap<u64, Option<u64>>,
-    /// Whether there are descriptors out of sight: on their way through a socket, or in a process that hides them.
+    /// Whether the task may have file descriptors that the scan could not inspect, because they were being passed
+    /// through a socket, or belong to a process that denies access.
     is_incomplete: bool,
     /// What the processes and their reaped children have written to disk.
     written_bytes: u64,
 }
 
 impl Held {
-    /// Inspects processes. Deleted files count if they are on the file system of the working directory and not `inputs`.
+    /// Scans the open files and memory mappings of a task's `processes`. A deleted file counts as disk usage if it is
+    /// on the file system of the working directory, unless its inode is among the task's `inputs`.
     pub fn scan(processes: impl Iterator<Item = Pid>, inputs: &BTreeSet<u64>) -> Held {
         let mut held = Held::default();
         let mut net_folder = None;
@@ -137,7 +144,8 @@ impl Held {
     /// Returns a task's disk usage. `visible_bytes` is the size of its folders, and `lost_bytes` returns how much the
     /// disk's free space has shrunk since it started.
     ///
-    /// Files that cannot be measured are bounded both by `lost_bytes` and by what the task has written.
+    /// If the task holds deleted files whose size cannot be seen, its usage is estimated from `lost_bytes` and from how
+    /// much it has written.
     pub fn disk_bytes(&self, visible_bytes: u64, lost_bytes: impl FnOnce() -> u64) -> u64 {
         let measured = self
             .deleted

@@ -9,9 +9,10 @@ use forge_tasks::command::InputFile;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// One limit for the inputs of any task, and for the copies of inputs in all workspaces together.
+/// A budget of disk space for the input files of tasks. The same limit applies to the inputs of any single task, and to
+/// the copies of inputs in the working directories of all tasks together.
 ///
-/// A shared copy counts once, however many workspaces have it.
+/// A copy that several working directories share counts once.
 #[derive(Clone, Debug)]
 pub struct InputSpace {
     bytes_max: u64,
@@ -35,7 +36,7 @@ impl InputSpace {
     /// Checks that these inputs of a task fit if no other task is running.
     ///
     /// # Errors
-    /// `inputs_too_large`.
+    /// `inputs_too_large` if they exceed the limit.
     pub fn check<'f>(&self, inputs: impl Iterator<Item = &'f InputFile>) -> Result<(), Stop> {
         let bytes = disk_bytes(inputs);
         let bytes_max = self.bytes_max;

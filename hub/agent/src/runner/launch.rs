@@ -1,4 +1,5 @@
-//! Runs a single task in a runner of its own, and names the cause of a failure.
+//! Runs one program in a sandbox that is started just for it, and converts the way it ended into a shard failure if
+//! necessary.
 
 use super::message::{End, Order, Profile};
 use super::policy::SandboxPolicy;
@@ -30,12 +31,14 @@ const CRASHES: [(Signal, &str); 7] = [
     (Signal::TRAP, "SIGTRAP"),
 ];
 
-/// Runs tasks at one isolation level. A task fails rather than run at a lower one.
+/// The settings for running programs in isolation: the helper executable (the runner), the isolation level, and the
+/// policy for files. If the level cannot be set up, a task fails instead of running with less isolation.
 #[derive(Clone, Debug)]
 pub struct Sandbox {
     program: PathBuf,
     isolation: Isolation,
-    /// The level with which the sandbox was created.
+    /// The isolation level with which this sandbox was first created. If `isolation` is later switched off, installers
+    /// and tasks with their own software still use this level.
     strongest: Isolation,
     policy: SandboxPolicy,
 }
@@ -48,7 +51,7 @@ impl Sandbox {
         Sandbox { program: program.into(), isolation, strongest: isolation, policy: SandboxPolicy::default() }
     }
 
-    /// Returns a sandbox with the same runner and level, and another policy.
+    /// Returns a copy of this sandbox with another policy for which files tasks may read.
     pub fn with_policy(&self, policy: SandboxPolicy) -> Sandbox {
         Sandbox { policy, ..self.clone() }
     }
@@ -57,12 +60,13 @@ impl Sandbox {
         &self.policy
     }
 
-    /// Returns a sandbox with the same runner and another level.
+    /// Returns a copy of this sandbox with another isolation level.
     pub fn at(&self, isolation: Isolation) -> Sandbox {
         Sandbox { isolation, ..self.clone() }
     }
 
-    /// Returns the sandbox for installers, and for tasks that bring their own software. Neither can do without one.
+    /// Returns the sandbox for package installers, and for tasks that bring their own software. Both always need
+    /// isolation, so if it is switched off for other tasks, they use the level with which this sandbox was created.
     pub fn for_software(&self) -> Sandbox {
         self.at(if self.isolation == Isolation::Host { self.strongest } else { self.isolation })
     }
@@ -85,7 +89,7 @@ impl Sandbox {
         match Scratch::new(folder).and_then(|scratch| self.run(Action::Probe, &scratch, limits, &mut || Ok(()))) {
             Ok(0) => Ok(()),
             Err(Stop::Failed { detail, .. }) => Err(detail),
-            other => Err(format!("the sandbox probe ended with {other:?}")),
+            other => Err(format!("an empty task that was run to test the sandbox ended with {other:?}")),
         }
     }
 

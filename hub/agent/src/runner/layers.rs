@@ -1,4 +1,4 @@
-//! Applies the layers of a container image to a folder. It runs in the confined process.
+//! Unpacks the layers of a container image into a folder, one on top of the other. This code runs inside the sandbox.
 //!
 //! Tasks have a single user, so ownership is dropped, everything becomes readable, and devices are left out.
 //!
@@ -20,15 +20,17 @@ use tar::EntryType;
 
 /// The folder in the working directory that receives the image.
 pub const ROOT: &str = "image";
-/// Starts the name of an entry that deletes one from the layers below.
+/// The file name prefix that marks a whiteout: an entry in an image layer that deletes a file of the layers below.
 const WHITEOUT: &[u8] = b".wh.";
-/// Follows `WHITEOUT` in the name of an entry that hides all that lower layers have put in its folder.
+/// If the rest of a whiteout's name, after the prefix `WHITEOUT`, is this, the entry deletes everything that lower
+/// layers of the image have put in its folder.
 const OPAQUE: &[u8] = b".wh..opq";
 /// Maximum number of symbolic links that are followed for one path, as in Linux.
 const LINKS_MAX: usize = 40;
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Returns where a layer has to be in the working directory.
+/// Returns the path, relative to the sandbox's working directory, at which the archive of an image's layer number
+/// `layer` must be placed for unpacking.
 pub fn path(layer: usize) -> String {
     format!("layers/{layer}")
 }
@@ -39,14 +41,15 @@ pub(super) fn main(layer_count: usize) -> i32 {
         let applied =
             File::open(path(layer)).and_then(|file| apply(BufReader::with_capacity(BUFFER_BYTES, file), ROOT.as_ref()));
         if let Err(error) = applied {
-            eprintln!("layer {}: {error}", layer + 1);
+            eprintln!("cannot unpack the image's layer {}: {error}", layer + 1);
             return 1;
         }
     }
     0
 }
 
-/// Returns where a path leads for a process whose root directory is `root`. The result has no links below that.
+/// Resolves `path` as a process whose root directory is `root` would, so that symbolic links cannot lead outside
+/// `root`. Returns the real path, which contains no links below `root`.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
     let mut resolved = PathBuf::new();
     let mut rest = path.to_owned();
@@ -75,7 +78,8 @@ pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
     Ok(root.join(resolved))
 }
 
-/// Like [`resolve`], but does not follow the last component. Returns `None` if that is not a name.
+/// Like [`resolve`], but does not follow the path's last component if that is a link. Returns the resolved parent
+/// folder and the last component, or `None` if the path does not end in a file name.
 fn locate<'p>(root: &Path, path: &'p Path) -> io::Result<Option<(PathBuf, &'p OsStr)>> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
     Ok(Some((resolve(root, folder)?, name)))
@@ -101,7 +105,9 @@ fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {
             fs::create_dir_all(&folder)?;
             match name.as_bytes().strip_prefix(WHITEOUT) {
                 Some(OPAQUE) => clear(&folder, &added),
-                Some(b"" | b"." | b"..") => Err(io::Error::other("invalid whiteout")),
+                Some(b"" | b"." | b"..") => {
+                    Err(io::Error::other("invalid whiteout (an entry of an image layer that marks a file as deleted)"))
+                }
                 Some(name) => white_out(&folder.join(OsStr::from_bytes(name)), &added),
                 None => create(&mut entry, &folder.join(name), root).map(|()| _ = added.insert(folder.join(name))),
             }
@@ -165,7 +171,8 @@ fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io
     }
 }
 
-/// Decodes all frames of a stream. Podman's `zstd:chunked` has one for each file, and the library's reader ends after the first.
+/// A Zstandard decompressor that reads all frames of a stream. Podman's `zstd:chunked` layers have one frame for each
+/// file, and the library's own reader stops after the first.
 struct Zstandard<R> {
     source: R,
     frame: FrameDecoder,

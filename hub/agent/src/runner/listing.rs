@@ -1,11 +1,13 @@
-//! Looks at files for the checks that protect an agent's owner, which must not mistake an error for an empty folder.
+//! Lists folders for the security checks that look for files which tasks must not see. These checks must not mistake a
+//! failed listing for an empty folder, so they ignore only errors that would stop a task too.
 
 use rustix::io::Errno;
 use std::fs::{self, DirEntry};
 use std::io;
 use std::path::Path;
 
-/// The errors that a task would get for the same path. The last two come from a mount whose server has gone.
+/// The errors that mean that a path is missing or inaccessible, so that a task could not reach it either. The last two
+/// come from a network mount whose server has gone.
 const UNREACHABLE: [Errno; 8] = [
     Errno::NOENT,
     Errno::NOTDIR,

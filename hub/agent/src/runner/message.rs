@@ -1,4 +1,5 @@
-//! The messages between the agent, a supervisor and a confined process.
+//! The messages between the agent and the two helper processes of a sandbox: the supervisor, which enforces the limits,
+//! and the confined process, which starts the tasks. Together, the two are called a runner.
 //!
 //! Each runner process has a socket to its parent as its standard input. It receives a [`Profile`] and answers with
 //! [`Ready`]. Then it answers each [`Order`] with a [`Report`], which a supervisor wraps in a [`Status`].
@@ -30,30 +31,36 @@ const MESSAGE_BYTES_MAX: u32 = 128 << 20;
 
 /// The user and group ID of `nobody`, as whom an agent started as root runs its tasks.
 pub const NOBODY: u32 = 65534;
-/// The name of a command's user.
+/// The user name that a command sees as its own inside the sandbox.
 pub const USER: &str = "forge";
 /// The working directory, relative to the base of a scratch directory.
 pub const WORK: &str = "work";
 /// A command's home and temporary directories, which are next to [`WORK`].
 pub const HOME: &str = "home";
 pub const TMP: &str = "tmp";
-/// In a mount namespace, the directory that contains [`WORK`] and [`HOME`]. [`TMP`] is in the root.
+/// In a sandbox with its own mount namespace, the directory that contains the task's working directory ([`WORK`]) and
+/// home directory ([`HOME`]). Its temporary directory ([`TMP`]) is `/tmp`.
 pub const MOUNTED_BASE: &str = "/task";
-/// Where a [`HomeCache`] is in a mount namespace.
+/// The path at which the persistent cache folder of a task's submitter ([`HomeCache`]) is mounted in a sandbox with its
+/// own mount namespace.
 pub const MOUNTED_CACHE: &str = "/task/cache";
 
-/// How a runner confines itself. It applies to all of the runner's tasks.
+/// The description of a sandbox: its isolation level, its limits and the files that are visible in it. The agent sends
+/// it to the sandbox's helper processes when they start, and it applies to all tasks that they run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Profile {
     pub isolation: Isolation,
     pub limits: Limits,
     /// Absolute paths that tasks may read and execute. None lies beneath another.
     pub readable: Vec<String>,
-    /// What to hide within the readable paths and the mounts: as tasks see it or, without namespaces, by its real path.
+    /// Files and folders to hide from tasks, although they lie within the readable paths or the mounts. With
+    /// namespaces, these are the paths as tasks see them. Without, they are the real paths on the machine.
     pub private: Vec<OsString>,
-    /// The inode numbers of the files and directories in [`WORK`] that do not count as disk space.
+    /// The inode numbers of the inputs in the working directory ([`WORK`]). These files and directories do not count
+    /// towards a task's disk limit.
     pub input_inodes: BTreeSet<u64>,
-    /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF reader do.
+    /// Additional settings if the sandbox runs users' own programs, which need more access to the system. `None` for
+    /// ffmpeg and the NetCDF reader.
     pub commands: Option<CommandProfile>,
     pub cgroup: Option<super::cgroup::Cgroup>,
 }
@@ -64,17 +71,20 @@ pub struct CommandProfile {
     pub has_network: bool,
     pub is_installer: bool,
     pub is_interactive: bool,
-    /// Whether the inputs are a writable copy.
+    /// Whether tasks run in a writable copy of the client's folder, instead of having read-only inputs.
     pub has_workdir: bool,
     /// Further devices that tasks may read and write.
     pub devices: Vec<String>,
-    /// The read-only files and directories in [`WORK`], each with the shared copy to mount on it.
+    /// The read-only inputs. Each pair has a path in the working directory ([`WORK`]), and the copy of that file or
+    /// directory, shared between sandboxes, to mount there.
     pub inputs: Vec<(String, OsString)>,
     /// The files and directories to mount for tasks, outermost first.
     pub mounts: Vec<Mount>,
-    /// The folder of an unpacked image, which provides whatever else is in the root directory.
+    /// The folder of the job's unpacked container image, if it has one. The image supplies everything in the sandbox's
+    /// root directory that is not mounted from elsewhere.
     pub image: Option<String>,
-    /// The further paths at which [`HOME`] and folders of [`WORK`] are mounted.
+    /// The client's own absolute paths, at which the task's home directory ([`HOME`]) and folders of its working
+    /// directory ([`WORK`]) are mounted a second time, so that paths from the client's machine still work.
     pub client: ClientPaths,
     /// The folder in which tasks start instead of [`WORK`].
     pub folder: Option<String>,
@@ -82,11 +92,11 @@ pub struct CommandProfile {
     pub home_cache: Option<HomeCache>,
 }
 
-/// A writable folder of the agent that outlasts its tasks.
+/// A writable folder that tasks see as `~/.cache`. It is kept on the agent from one task to the next.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HomeCache {
     pub source: String,
-    /// A task that fills it beyond this size is out of disk space.
+    /// The folder's size limit. A task that makes the folder larger than this fails as out of disk space.
     pub bytes_max: u64,
 }
 
@@ -103,7 +113,8 @@ impl CommandProfile {
     }
 }
 
-/// A file or directory of the machine that tasks see. Without a mount namespace, `target` has to lead to it already.
+/// A file or directory of the machine (`source`) that tasks see at the path `target`. A sandbox without a mount
+/// namespace can only grant access, so there `target` must already lead to `source`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Mount {
     pub source: String,
@@ -119,7 +130,7 @@ impl Mount {
 }
 
 impl Profile {
-    /// Returns whether the runner builds a job's software.
+    /// Returns whether this sandbox is for installing a job's software environment, rather than for running its tasks.
     pub(super) fn is_installer(&self) -> bool {
         self.commands.as_ref().is_some_and(|commands| commands.is_installer)
     }
@@ -139,35 +150,38 @@ impl Profile {
     }
 }
 
-/// Whether the runner has confined itself, or else why not.
+/// A sandbox's first answer to the agent: `Ok` once it has set up its restrictions, or the reason why it could not.
 pub type Ready = Result<(), String>;
 
-/// The agent's message that tells a runner to start a task.
+/// The agent's message that tells a sandbox's helper processes (the runner) to start a task.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub action: Action,
     /// The size of the inputs that only this task has, which is added to the limit on disk space.
     pub input_bytes: u64,
-    /// Whether the task is a worker. The order is then followed by a socket, which becomes its standard input.
+    /// Whether the task is a long-lived worker process that serves many requests. If so, this message is followed by a
+    /// socket, which becomes the worker's standard input.
     pub is_worker: bool,
 }
 
-/// What a runner process can be asked. Only a supervisor gets requests about a task that is running.
+/// A request to one of a sandbox's helper processes. Requests about a task that is already running go only to the
+/// supervisor, the process that enforces the limits.
 ///
-/// The sender of an order borrows it, hence the parameter.
+/// The type parameter lets the sender serialize a borrowed `Order`.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request<O = Order> {
     /// Start a task.
     Run(O),
     /// Let the task run this much longer than the profile allows.
     Extend(Duration),
-    /// Answer with a [`Status`].
+    /// Measure the running task's resource usage, and answer with a [`Status`].
     Measure,
     /// Send SIGTERM, and SIGKILL after the grace period or after this long, whichever is sooner.
     Terminate(Duration),
 }
 
-/// A runner's message about its current task.
+/// A message from a sandbox's supervisor process to the agent, which says whether the current task is still running and
+/// what it has used.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Status {
     /// What the task has used since the last status, and how long to wait before the next [`Request::Measure`].
@@ -179,14 +193,14 @@ pub enum Status {
 /// What a task's processes have used in some period.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// Counted in steps of 10 ms.
+    /// The CPU time of all the task's processes, which is counted in steps of 10 ms.
     pub cpu_time: Duration,
     /// The largest memory sample, or 0 if none was taken.
     pub peak_memory_bytes: u64,
 }
 
 impl Usage {
-    /// Extends the period by a later one.
+    /// Adds the usage of a later period: the CPU times are summed, and the higher memory peak is kept.
     pub fn add(&mut self, later: Usage) {
         self.cpu_time += later.cpu_time;
         self.peak_memory_bytes = self.peak_memory_bytes.max(later.peak_memory_bytes);
@@ -221,7 +235,7 @@ pub struct Report {
     /// The code with which the program exited, even if that was after it had exceeded a limit.
     pub exit_code: Option<i32>,
     pub duration: Duration,
-    /// Counted in steps of 10 ms.
+    /// The CPU time of all the task's processes, which is counted in steps of 10 ms.
     pub cpu_time: Duration,
     /// The highest memory usage that was measured, or 0 if the task ended before the first measurement.
     pub peak_memory_bytes: u64,
@@ -230,12 +244,12 @@ pub struct Report {
     /// The device and inode numbers of the files that processes had open for writing when they were killed, after the
     /// program had exited with 0.
     pub unfinished_files: BTreeSet<(u64, u64)>,
-    /// Whether the runner accepts another task. If not, it exits.
+    /// Whether the sandbox's helper processes can run another task. If not, they exit.
     pub(super) is_reusable: bool,
 }
 
 impl Report {
-    /// Returns a report after which the runner accepts no other task.
+    /// Returns a report without measurements that says that the sandbox cannot run another task.
     pub(super) fn last(end: End) -> Report {
         Report::new(end, false)
     }
@@ -255,7 +269,8 @@ impl Report {
     }
 }
 
-/// Returns a flag that SIGTERM sets from now on, instead of ending this process. Programs do not inherit that.
+/// Installs a handler so that SIGTERM sets the returned flag instead of ending this process. Programs that this process
+/// starts do not inherit the handler.
 pub fn catch_sigterm() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::default();
     signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&flag))?;
@@ -282,14 +297,17 @@ pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::
     socket.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other(format!("a message of {length} bytes exceeds the limit of {MESSAGE_BYTES_MAX}")));
+        return Err(io::Error::other(format!(
+            "a message of {length} bytes between the agent and its sandbox exceeds the limit of {MESSAGE_BYTES_MAX}"
+        )));
     }
     let mut body = vec![0; length as usize];
     socket.read_exact(&mut body)?;
-    decode(&body).ok_or_else(|| io::Error::other("malformed message"))
+    decode(&body).ok_or_else(|| io::Error::other("malformed message between the agent and its sandbox"))
 }
 
-/// Sends an order. A worker's socket, `channel`, is passed along with it, and closed in this process.
+/// Sends the order to start a task. If the task is a long-lived worker, `channel` is the socket for its standard input,
+/// which is passed along with the order and then closed in this process.
 pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) -> io::Result<()> {
     send(socket, &Request::Run(order))?;
     let Some(channel) = channel else { return Ok(()) };
@@ -320,12 +338,15 @@ pub fn receive_order(socket: &UnixStream) -> io::Result<(Order, Option<OwnedFd>)
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
-    let channel = channel.ok_or_else(|| io::Error::other("the worker's socket is missing"))?;
+    let channel = channel.ok_or_else(|| {
+        io::Error::other("the request to start a Python worker reached the sandbox without the worker's socket")
+    })?;
     fcntl_setfd(&channel, FdFlags::CLOEXEC)?;
     Ok((order, Some(channel)))
 }
 
-/// Waits at most `timeout` until one of `sources` can be read or is closed, and returns for which that is so.
+/// Waits at most `timeout` until one of `sources` has data to read or is closed. Returns, for each source, whether it
+/// is ready in that way.
 pub fn await_input(sources: &[BorrowedFd<'_>], timeout: Duration) -> io::Result<Vec<bool>> {
     await_events(sources.iter().map(|source| PollFd::new(source, PollFlags::IN)).collect(), timeout)
 }
@@ -339,7 +360,7 @@ pub fn await_events(mut polled: Vec<PollFd<'_>>, timeout: Duration) -> io::Resul
     }
 }
 
-/// Names the step that failed in an error.
+/// Adds context to an error, by turning it into the message "cannot `step`: error".
 pub trait Context<T> {
     fn context(self, step: &str) -> io::Result<T>;
 }

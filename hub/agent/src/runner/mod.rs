@@ -66,16 +66,19 @@ use forge_kernels::host::Stop;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The argument of a supervisor and of a confined process.
+/// The command-line arguments that make this executable run as one of a sandbox's helper processes: `SUPERVISE` as the
+/// supervisor, which enforces the limits, and `CONFINE` as the process that starts the tasks.
 const SUPERVISE: &str = "--runner-supervise";
 const CONFINE: &str = "--runner-confine";
 
-const NO_PROGRAM: &str = "the program does not call `forge_agent::runner::init`";
+const NO_PROGRAM: &str =
+    "the program that hosts this agent does not call `forge_agent::runner::init`, which sandboxes need";
 
-/// An executable whose `main` calls [`init`].
+/// The executable that is started for the helper processes of each sandbox. Its `main` must call [`init`].
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
-/// Makes this executable the runner of the agents that it hosts. Call it first in `main`, before any thread starts.
+/// Lets the agents in this process start this same executable as the helper process (runner) of their sandboxes. Call
+/// it first in `main`, before any thread starts.
 ///
 /// If the process was started as a runner, this does not return. Without a call to `init` or [`use_program`], agents
 /// do not offer `ffmpeg`, and can neither run commands nor read NetCDF files.
@@ -93,7 +96,8 @@ pub fn init() {
     std::process::exit(if main().is_ok() { 0 } else { 1 });
 }
 
-/// Uses another executable of the same build as the runner, such as `forge-runner`. Only the first call has an effect.
+/// Makes agents start the executable at `path`, such as `forge-runner`, as the helper process of their sandboxes. It
+/// must come from the same build as this program. Only the first call has an effect.
 pub fn use_program(path: impl Into<PathBuf>) {
     PROGRAM.get_or_init(|| path.into());
 }
@@ -112,11 +116,12 @@ pub fn sandbox(folder: &Path, policy: &SandboxPolicy) -> Result<Sandbox, Stop> {
 
 struct Probed {
     strongest: Option<Sandbox>,
-    /// Why the stronger levels do not work.
+    /// The reasons why the isolation levels that are stronger than `strongest` do not work on this machine.
     obstacles: String,
 }
 
-/// Returns the cached result of [`probe`], or `None` if this process has no runner program.
+/// Returns the strongest isolation that works on this machine, as [`probe`] found it at the first call. Returns `None`
+/// if no executable has been registered for the sandbox's helper processes.
 fn probed(folder: &Path) -> Option<&'static Probed> {
     static PROBED: OnceLock<Probed> = OnceLock::new();
     let program = PROGRAM.get()?;

@@ -9,14 +9,17 @@ use std::{fmt, fs};
 /// How commands and Python functions are confined. Built-in kinds and installers always get the strongest sandbox.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SandboxMode {
-    /// The strongest level. The agent accepts no tasks unless that confines their access to files.
+    /// Use the strongest isolation that works on this machine. If that cannot restrict tasks' access to files, the
+    /// agent accepts no tasks.
     #[default]
     Required,
-    /// The strongest level, however weak it is.
+    /// Use the strongest isolation that works on this machine, and accept tasks even if it cannot restrict their access
+    /// to files.
     Auto,
-    /// Like `Required`, with [`Isolation::Container`] in the place of [`Isolation::Landlock`].
+    /// Like `Required`, for an agent in a container of its own. If namespaces are unavailable, tasks may use the
+    /// container's `/tmp` and `/dev/shm` ([`Isolation::Container`]), which [`Isolation::Landlock`] would deny.
     Container,
-    /// [`Isolation::Host`].
+    /// Run tasks without a sandbox, with all the rights of the agent's user ([`Isolation::Host`]).
     Off,
 }
 
@@ -76,7 +79,9 @@ pub fn findings(mode: SandboxMode) -> Vec<Finding> {
     let probed = super::probed(&crate::machine::temp_dir());
     let reason = probed.map_or(super::NO_PROGRAM, |probed| &probed.obstacles);
     let Some(strongest) = probed.and_then(|probed| probed.strongest.as_ref()) else {
-        let summary = format!("none works, so commands, ffmpeg and NetCDF files are not accepted: {reason}");
+        let summary = format!(
+            "no isolation level works on this machine, so commands, ffmpeg and NetCDF files are not accepted: {reason}"
+        );
         return vec![Finding::error(summary, "start the agent as an ordinary user, with a writable TMPDIR")];
     };
     let isolation = mode.select(strongest).isolation();
@@ -102,7 +107,7 @@ pub fn findings(mode: SandboxMode) -> Vec<Finding> {
     }]
 }
 
-/// Returns what to do about a machine that allows no namespaces.
+/// Returns advice on how to get a proper sandbox on this machine, where the agent cannot create Linux namespaces.
 fn namespace_remedy(isolation: Isolation) -> String {
     let setting = |path| fs::read_to_string(path).unwrap_or_default();
     let is_restricted_by_apparmor = setting("/proc/sys/kernel/apparmor_restrict_unprivileged_userns").trim() == "1"

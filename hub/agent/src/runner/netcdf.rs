@@ -1,4 +1,5 @@
-//! Presents a classic NetCDF or NetCDF-4 file as a [`Dataset`], and extracts slabs of its field.
+//! Reads a classic NetCDF or NetCDF-4 file as a [`Dataset`], and extracts the values of one variable in slabs. A slab
+//! is a range of consecutive samples, such as time steps.
 //!
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
@@ -37,17 +38,19 @@ pub(crate) const SLAB: &str = "slab";
 /// Block size and block count of the metadata cache.
 const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCKS_MAX: usize = 64;
-/// Limits of the decompressed chunk cache. It can be small, because a slab reads each chunk once.
+/// The maximum size and number of entries of the cache of decompressed chunks of a NetCDF-4 file. The cache can be
+/// small, because reading a range of samples needs each chunk only once.
 const CHUNKS_BYTES_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
-/// Maximum size of a decompressed chunk, and of a slab.
+/// The maximum size of a decompressed chunk of a NetCDF-4 file, and of one read from such a file.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
-/// The number of values in a slab of a classic file. If they are not adjacent, the library needs memory for each.
+/// The number of values that are read from a classic NetCDF file at a time. The limit counts values instead of bytes,
+/// because the library needs memory for each value if they are not adjacent in the file.
 const CLASSIC_SLAB_VALUES: u64 = SLAB_BYTES / 8;
 /// HDF5 filter ID of Zstandard.
 const ZSTANDARD: u16 = 32015;
 
-/// What the reader prints, as JSON: the code and detail of a failure, if any.
+/// What the sandboxed NetCDF reader prints to stdout, as JSON: success, or the code and message of its failure.
 pub(crate) type Answer = Result<(), (FailureCode, String)>;
 
 /// Builds the error for a file that the library cannot read.
@@ -71,25 +74,27 @@ fn truncated() -> FileFault {
     FileFault::new(FailureCode::NetcdfTruncated, "the NetCDF file is truncated", "upload the complete file")
 }
 
-/// Runs in the scratch directory, prints an [`Answer`] and returns the exit code.
+/// The main function of the sandboxed NetCDF reader. It extracts samples of `variable`, starting at `first`, from the
+/// input file in the current directory. It then prints an [`Answer`] and returns the exit code.
 pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
     let answer: Answer = write_slab(variable, first).map_err(|fault| (fault.code, fault.detail));
     let answer = serde_json::to_string(&answer).expect("an answer is JSON");
     i32::from(writeln!(io::stdout(), "{answer}").is_err())
 }
 
-/// Writes the [`Source`] of a variable, and the slab that starts at sample `first`.
+/// Writes two files into the current directory: the description ([`Source`]) of a variable of the input file, and the
+/// raw values of some of its samples, starting at `first`.
 fn write_slab(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     let (source, slab) = extract(Path::new(INPUT), variable, first)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
     written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
 }
 
-/// Returns the description of a variable, and the slab that starts at sample `first`. Outside the sandbox, call this
-/// only for a trusted file.
+/// Reads a variable of a NetCDF file. Returns its description, and the raw values of some consecutive samples, starting
+/// at `first`. Outside the sandbox, call this only for a trusted file.
 ///
 /// # Errors
-/// If the file is unreadable, or the variable is not a field.
+/// If the file is unreadable, or the variable is not a field, which is a series of samples on a grid.
 pub fn extract(path: &Path, variable: Option<&str>, first: u64) -> Result<(Source, Vec<u8>), Fault> {
     let to_job_fault = |fault: FileFault| job_fault(fault.at(""));
     let file = Netcdf::open(path).map_err(fault).map_err(to_job_fault)?;
@@ -102,7 +107,8 @@ pub fn extract(path: &Path, variable: Option<&str>, first: u64) -> Result<(Sourc
     Ok((source, slab))
 }
 
-/// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.
+/// Returns how many samples to read from the file at a time. If possible, that is a whole number of the file's
+/// compressed chunks, so that each chunk is decompressed only once.
 fn slab_samples(file: &Netcdf, source: &Source) -> u64 {
     if file.is_classic() {
         return (CLASSIC_SLAB_VALUES / source.sample_values()).max(1);
@@ -255,11 +261,12 @@ fn decode_text(padded: &[u8]) -> String {
     }
 }
 
-/// Maps a classic file into memory. Read in ranges, the library rejects most headers of more than 64 KiB.
+/// Opens a classic NetCDF file by mapping it into memory. It is not read in ranges like a NetCDF-4 file, because the
+/// library then rejects most headers of more than 64 KiB.
 fn open_classic(input: &Path) -> Result<NcFile, Error> {
     let file = NcFile::open(input)?;
     for variable in file.variables()? {
-        // The library would read the wrong bytes.
+        // The library would read the wrong bytes for a variable whose record dimension is not its first.
         if variable.dimensions().iter().skip(1).any(|dimension| dimension.is_unlimited) {
             return Err(Error::InvalidData("the record dimension must be a variable's first dimension".into()));
         }
@@ -334,8 +341,9 @@ fn kind(dtype: &NcType) -> Option<Number> {
     })
 }
 
-/// Converts attributes, and puts `prefix` before their names. One that is `stored` but was not `parsed` counts as
-/// user-defined, so that it is reported.
+/// Converts the `parsed` NetCDF attributes, and puts `prefix` before their names. An attribute that is `stored` in the
+/// HDF5 file but that the library could not parse is included as having a user-defined type, so that it is not silently
+/// lost.
 fn attributes(parsed: &[NcAttribute], stored: &[Attribute], prefix: &str) -> Vec<(String, AttributeValue)> {
     let mut all = Vec::new();
     let mut names = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! What an agent's owner hides from tasks, and what they grant them.
+//! The paths that an agent's owner hides from tasks, and the additional paths that the owner lets tasks read.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 /// An environment variable of the agent that lists further paths that programs may read, separated by colons.
 pub(super) const READABLE_VARIABLE: &str = "FORGE_SANDBOX_READ";
 
-/// The owner's rules for the files of this machine. They apply to all sandboxes of an agent.
+/// The rules of an agent's owner on which of this machine's files sandboxed programs may read, and which are hidden
+/// from them. They apply to all sandboxes of the agent.
 ///
-/// An agent adds its own data directory, but knows nothing of the other agents or nodes in its process. Whoever starts
-/// several has to hide their directories from each.
+/// An agent hides its own data directory automatically, but does not know about other agents or nodes in the same
+/// process. Code that starts several of them must hide all their data directories in each agent's policy.
 ///
 /// # Examples
 ///
@@ -65,7 +66,8 @@ impl SandboxPolicy {
         self.protected_programs.iter()
     }
 
-    /// Returns the paths that the agent's owner has granted, or listed in its environment.
+    /// Returns the additional paths that the agent's owner lets sandboxed programs read: those granted in this policy,
+    /// and those listed in `FORGE_SANDBOX_READ`.
     pub(crate) fn all_granted(&self) -> Vec<PathBuf> {
         self.granted.iter().cloned().chain(listed_in(READABLE_VARIABLE)).collect()
     }

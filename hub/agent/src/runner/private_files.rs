@@ -16,17 +16,21 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use std::{fs, io};
 
-/// How many entries are searched in a volume or a path that the owner has granted.
+/// The most files and folders that are examined when a volume, or a path that the agent's owner has made readable, is
+/// searched for credentials to hide from tasks.
 const GRANTED_ENTRIES_MAX: usize = 20_000;
-/// How many entries are searched in each folder that a search path leads to. Every sandbox has dozens of these.
+/// The most files and folders that are examined when a software folder, such as one on the `PATH`, is searched for
+/// credentials to hide from tasks. The limit is low because every sandbox has dozens of such folders.
 const SOFTWARE_ENTRIES_MAX: usize = 500;
-/// A search result is cached for this multiple of the search's duration, so results for small folders are nearly always
-/// fresh.
+/// The result of searching a folder for credentials is cached for this many times as long as the search took. Results
+/// for small folders are therefore nearly always fresh.
 const REUSE_FACTOR: u32 = 100;
-/// Maximum number of different messages that one process logs.
+/// The most distinct messages about hidden credentials that one process logs. Each is remembered so that it is logged
+/// only once, and this limits the memory for that.
 const MESSAGES_MAX: usize = 1024;
 
-/// The recent searches, by their folder and whether the owner has granted it.
+/// The cached results of recent searches for credentials. The key is the folder, and whether the agent's owner has
+/// shared it explicitly.
 static SEARCHES: Mutex<BTreeMap<(PathBuf, bool), Search>> = Mutex::new(BTreeMap::new());
 static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
@@ -82,10 +86,17 @@ pub fn log_findings(sandbox: &Sandbox, volumes: &[Mount]) {
     let isolation = sandbox.isolation();
     if !isolation.confines_files() {
         let level = isolation.name();
-        warn_once(format!("{level} cannot hide credentials or a hub's data: tasks can read all that their user can"));
+        warn_once(format!(
+            "the isolation level {level} cannot hide credentials or a hub's data: tasks can read all that their user \
+             can"
+        ));
     }
     if !isolation.has_seccomp() {
-        warn_once(format!("{} cannot keep tasks from leaving setuid files", isolation.name()));
+        warn_once(format!(
+            "the isolation level {} cannot keep tasks from leaving setuid files, with which others could act as the \
+             tasks' user",
+            isolation.name()
+        ));
     }
     let readable = readable::resolve(sandbox.policy(), readable::for_commands(sandbox.policy()), None);
     if let Err(Stop::Failed { detail, .. }) = find(sandbox, &readable, volumes, None) {
@@ -93,8 +104,9 @@ pub fn log_findings(sandbox: &Sandbox, volumes: &[Mount]) {
     }
 }
 
-/// Returns the private paths in `root`, or `root` itself if it is in a private place. None contains a link. `in_home`
-/// lists the owner's known credentials, and `is_granted` says whether the owner has shared `root` explicitly.
+/// Returns the real paths of the credentials and other private files in `root`, or `root` itself if it lies inside a
+/// private folder. `in_home` lists the known credentials in the owner's home folder. `is_granted` says whether the
+/// owner has shared `root` explicitly, in which case it is searched more thoroughly.
 fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     let is_private =
         |ancestor: &Path| in_home.iter().any(|own| own == ancestor) || holds_credentials(ancestor, ancestor.is_dir());
@@ -148,7 +160,8 @@ fn search(root: &Path, is_granted: bool, entries_max: usize) -> io::Result<Searc
     while entries_left > 0
         && let Some(folder) = folders.pop_front()
     {
-        // Settings and version control are at the top of a software folder, where other files must not crowd them out.
+        // Settings files and version control folders are at the top of a software folder. List more entries there, so
+        // that they are found even among many other files.
         let listed_max = if !is_granted && folder == root { GRANTED_ENTRIES_MAX } else { entries_left };
         let Some(entries) = list(&folder, listed_max)? else {
             // A task could open files by name in a folder that it can enter but not list, so all of it is hidden.
@@ -180,8 +193,9 @@ fn search(root: &Path, is_granted: bool, entries_max: usize) -> io::Result<Searc
     Ok(Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR })
 }
 
-/// Returns whether an entry of `folder`, within the software folder `root`, is the owner's own rather than software:
-/// version control, a settings file such as `.condarc`, or something that is closed to all other users.
+/// Returns whether an entry of `folder`, within the software folder `root`, looks like the owner's private data rather
+/// than software. That applies to version control folders, settings files such as `.condarc`, and anything whose
+/// permissions exclude all other users.
 fn is_private_in_software(root: &Path, folder: &Path, entry: &fs::DirEntry) -> io::Result<bool> {
     let metadata = entry.metadata()?;
     if metadata.is_symlink() {
@@ -198,7 +212,8 @@ fn is_private_in_software(root: &Path, folder: &Path, entry: &fs::DirEntry) -> i
     if metadata.uid() == 0 {
         return Ok(false);
     }
-    // A mode says nothing in a folder that is just as closed, as after an installation with a umask of 077.
+    // Restrictive permissions suggest a private file only if its folder is more open. After an installation with a
+    // umask of 077, everything is closed to other users.
     let is_closed = |mode: u32| mode & 0o077 == 0;
     Ok(is_closed(metadata.mode()) && !is_closed(folder.metadata()?.mode()))
 }
@@ -208,13 +223,21 @@ fn report(path: &Path, isolation: Isolation, is_writable: bool) {
     let path = path.display();
     let level = isolation.name();
     if !isolation.confines_files() {
-        warn_once(format!("{level} cannot hide {path} from tasks"));
+        warn_once(format!(
+            "the isolation level {level} cannot hide {path} from tasks, although it may hold credentials"
+        ));
     } else if is_writable && !isolation.has_namespaces() {
-        warn_once(format!("{level} cannot hide {path} from tasks; move it out of the writable volume"));
+        warn_once(format!(
+            "the isolation level {level} cannot hide {path} from tasks, although it may hold credentials; move it out \
+             of the writable volume"
+        ));
     } else if is_writable {
-        warn_once(format!("hiding {path}, but tasks can rearrange a writable volume to uncover it; move it elsewhere"));
+        warn_once(format!(
+            "hiding {path}, which may hold credentials, but tasks can rearrange a writable volume to uncover it; move \
+             it elsewhere"
+        ));
     } else if is_new(path.to_string()) {
-        tracing::info!("hiding {path} from tasks");
+        tracing::info!("hiding {path} from tasks, because it may hold credentials or other private data");
     }
 }
 

@@ -1,4 +1,5 @@
-//! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
+//! The agent's side of a runner, the pair of helper processes that runs tasks in a sandbox. This code starts the
+//! runner's supervisor process, sends it tasks, and reads their output and the reports on how they ended.
 
 use super::SUPERVISE;
 use super::backoff::Backoff;
@@ -18,21 +19,26 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// How long a supervisor may take to kill its descendants.
+/// How long the agent waits for a sandbox's supervisor process to kill the task's processes and exit, before it kills
+/// the supervisor.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
-/// When a task's usage is first requested. A shorter task's usage comes only from its final report, at no extra cost.
+/// How long a task runs before the agent first asks for its resource usage. For a shorter task, the usage comes only
+/// from the report at its end, which costs nothing extra.
 const FIRST_MEASUREMENT: Duration = Duration::from_secs(1);
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS);
 const READ_BYTES: usize = 64 << 10;
-/// Enough reads to empty the largest pipe that an unprivileged process can ask for.
+/// The most reads with which a task's output pipe is emptied after the task has ended. It is enough for the largest
+/// pipe that an unprivileged process can ask for.
 const FINAL_READS_MAX: usize = 256;
 
-/// Follows a running task. An error from any method stops the task.
+/// Callbacks through which the caller receives a running task's output and resource usage, and can stop the task. An
+/// error from any method stops the task.
 pub trait Observer {
-    /// Is called several times per second.
+    /// Called several times per second while the task runs. Returning an error, such as a cancellation, stops the task.
     fn tick(&mut self) -> Result<(), Stop>;
 
-    /// Once the task has to stop in an orderly way, returns how much of its grace period it can have at most.
+    /// Returns `None` while the task may keep running. Once the task should be stopped gracefully with SIGTERM, returns
+    /// the most time that it may take to exit. Its own grace period applies if that is shorter.
     fn stop_within(&self) -> Option<Duration> {
         None
     }
@@ -57,7 +63,8 @@ impl<F: FnMut() -> Result<(), Stop>> Observer for F {
     }
 }
 
-/// A supervisor and its confined process. Dropping it ends them and their task.
+/// The agent's handle to a sandbox's two helper processes: the supervisor, which enforces the limits, and the confined
+/// process, which starts the tasks. Dropping it ends both, and any task that is running.
 #[derive(Debug)]
 pub struct Runner {
     process: Child,
@@ -66,14 +73,16 @@ pub struct Runner {
     pipes: Vec<PipeReader>,
     buffer: Vec<u8>,
     is_reaped: bool,
-    /// Whether the supervisor has been asked to stop its task. It then takes no other.
+    /// Whether the supervisor process has been asked to stop the running task. After that, it cannot be given another
+    /// task.
     is_terminating: bool,
-    /// How often [`Observer::tick`] is called at least.
+    /// Determines the longest wait between two calls of [`Observer::tick`]. The wait grows while the task is inactive.
     pub backoff: Backoff,
 }
 
 impl Runner {
-    /// Starts `program` in the base of a scratch directory, and waits until it has confined itself.
+    /// Starts the helper executable `program` in the scratch directory `base`, and waits until it has set up the
+    /// sandbox that `profile` describes.
     ///
     /// The tasks' standard output and error go to `files` if given, and otherwise to an [`Observer`].
     pub fn start(
@@ -126,7 +135,7 @@ impl Runner {
         })
     }
 
-    /// Whether the runner accepts another task.
+    /// Whether the sandbox's helper processes are still running, and so can take another task.
     pub fn is_alive(&self) -> bool {
         !self.is_reaped
     }
@@ -142,7 +151,7 @@ impl Runner {
         Ok(report)
     }
 
-    /// Passes on all that is in the pipes.
+    /// Reads all output that is waiting in the task's stdout and stderr pipes, and passes it to `observer`.
     pub fn drain(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         for stream in 0..self.pipes.len() {
             for _ in 0..FINAL_READS_MAX {
@@ -154,7 +163,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Sends an order, and relays the observer's requests until the task's report arrives.
+    /// Sends the order to start a task, and waits for the report that it has ended. Meanwhile, it passes the task's
+    /// output and usage to `observer`, and forwards the observer's requests to stop the task or extend its time limit.
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.backoff.note_activity();
         // Python workers do not use this method. Here, `is_worker` marks an interactive command, which needs our stdin.
@@ -201,7 +211,8 @@ impl Runner {
         &self.socket
     }
 
-    /// Returns the socket to the supervisor, then the pipes.
+    /// Returns the file descriptors to poll: first the socket to the supervisor process, and then the pipes of the
+    /// task's stdout and stderr.
     pub fn sources(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         [self.socket.as_fd()].into_iter().chain(self.pipes.iter().map(AsFd::as_fd))
     }
@@ -221,7 +232,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
+    /// Waits for at most one polling interval, and returns whether the supervisor process has sent a message or exited.
+    /// If it has not, any output of the task is passed to `observer`, whose `tick` is then called.
     fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
         let has_input = message::await_input(&Vec::from_iter(self.sources()), self.backoff.interval()).map_err(lost)?;
 
@@ -234,7 +246,8 @@ impl Runner {
         Ok(has_answer)
     }
 
-    /// Starts the running task's grace period, unless that has been done.
+    /// Tells the supervisor to send the running task SIGTERM, and to kill it after its grace period or `time_max`,
+    /// whichever is shorter. Only the first call has an effect.
     pub fn terminate(&mut self, time_max: Duration) {
         if !self.is_terminating {
             self.is_terminating = true;
@@ -259,7 +272,8 @@ impl Runner {
         Ok(())
     }
 
-    /// Passes on what is in a pipe, and returns whether there was anything.
+    /// Reads once from the task's stdout (`stream` 0) or stderr (1), and passes the bytes to `observer`. Returns
+    /// whether there were any.
     fn read(&mut self, stream: usize, observer: &mut dyn Observer) -> Result<bool, Stop> {
         let Ok(bytes @ 1..) = self.pipes[stream].read(&mut self.buffer) else { return Ok(false) };
         observer.output(stream, &self.buffer[..bytes]).map(|()| true)
@@ -319,7 +333,9 @@ pub(crate) fn killed(name: &str, signal: i32) -> Stop {
     Stop::failed(FailureCode::Killed, detail)
 }
 
-/// Returns the failure of a shard whose runner has exited without a report.
+/// Returns the shard failure for a sandbox whose helper process has exited without reporting how the task ended.
 pub fn lost(error: io::Error) -> Stop {
-    unavailable(format!("the runner exited without a report: {error}"))
+    unavailable(format!(
+        "the sandbox's helper process (forge-runner) exited without a report on how the task ended: {error}"
+    ))
 }

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// What dynamically linked programs and shell scripts need, as far as it exists.
+/// The system paths that dynamically linked programs and shell scripts need. Every sandbox may read those that exist on
+/// the machine.
 const SYSTEM: &str = "/bin /etc/alternatives /etc/ld.so.cache /gnu/store /lib /lib32 /lib64 /nix/store /sbin \
     /sys/devices/system/cpu /sys/devices/system/node /usr/bin /usr/lib /usr/lib32 /usr/lib64 /usr/libexec \
     /usr/local/bin /usr/local/lib /usr/local/lib64 /usr/sbin /usr/share";
-/// What compilers, TLS libraries and font libraries need in addition.
+/// Further system paths that users' commands may read, because compilers, TLS libraries and font libraries need them.
 const COMMANDS: &str = "/etc/crypto-policies /etc/pki/ca-trust /etc/pki/tls/cert.pem /etc/pki/tls/certs \
     /etc/pki/tls/openssl.cnf /etc/ssl/ca-bundle.pem /etc/ssl/cert.pem /etc/ssl/certs /etc/ssl/openssl.cnf \
     /usr/include /var/cache/fontconfig /var/lib/ca-certificates /var/lib/ghostscript /var/lib/texmf";
@@ -19,9 +20,11 @@ const SETTINGS: &str = "ImageMagick OpenCL R ca-certificates debian_version font
     services terminfo texmf timezone";
 /// The files that host name resolution needs.
 pub const NETWORK: [&str; 4] = ["/etc/gai.conf", "/etc/host.conf", "/etc/hosts", "/etc/resolv.conf"];
-/// What a task needs to look up its user outside a mount namespace.
+/// The files that a task needs in order to look up its user and group. They are made readable in a sandbox without a
+/// mount namespace, which cannot have its own versions.
 pub const USERS: [&str; 2] = ["/etc/group", "/etc/passwd"];
-/// What belongs to an installation besides its `bin`.
+/// The entries next to a `bin` folder that belong to the same software installation, and that tasks may therefore read
+/// too.
 const INSTALLATION: [&str; 6] = ["include", "lib", "lib64", "libexec", "pyvenv.cfg", "share"];
 /// The variables that list where languages and compilers look for libraries.
 const SEARCH_PATHS: &str = "CLASSPATH CPATH CPLUS_INCLUDE_PATH C_INCLUDE_PATH LD_LIBRARY_PATH LIBRARY_PATH NODE_PATH \
@@ -35,7 +38,8 @@ fn excluded(policy: &SandboxPolicy) -> Vec<PathBuf> {
     policy.hidden().cloned().chain(REPLACED.map(PathBuf::from)).collect()
 }
 
-/// Returns a path that tasks must not see, and that contains a directory or lies in it. `folder` has no links.
+/// Returns a path that must be hidden from tasks and that either contains `folder` or lies inside it, if there is one.
+/// `folder` must contain no symbolic links.
 pub fn overlapping_hidden(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf> {
     let mut hidden = excluded(policy);
     if folder == "/tmp" {
@@ -44,7 +48,8 @@ pub fn overlapping_hidden(policy: &SandboxPolicy, folder: &Path) -> Option<PathB
     hidden.into_iter().find(|hidden| hidden.starts_with(folder) || folder.starts_with(hidden))
 }
 
-/// Returns whether a real path belongs to the system or to a job's own software, and so has none of the owner's files.
+/// Returns whether `path`, which contains no links, belongs to the system or to a job's own software. Such a path holds
+/// no private files of the agent's owner, so it need not be searched for credentials.
 pub fn is_public(policy: &SandboxPolicy, path: &Path, job_software: Option<&Path>) -> bool {
     // A path in a hidden directory, such as the agent's data directory, counts as public too. The only such paths that
     // a sandbox is ever given are software that the agent has installed for a job.
@@ -77,8 +82,10 @@ pub fn for_commands(policy: &SandboxPolicy) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns the variables of this process that locate software: the search paths, and any other whose value consists only
-/// of paths within what commands can read anyway, or of the prefixes of such installations. No credential has that form.
+/// Returns the environment variables of this process that tell programs where software is installed, so that tasks can
+/// inherit them. These are the known search paths, such as `PYTHONPATH`, and any other variable whose value consists
+/// only of paths that commands can read anyway, or of the root folders of such installations. A credential never has
+/// that form, so none is passed on.
 pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
     let readable = resolve(policy, for_commands(policy), None);
     let is_readable = |path: &Path| path.exists() && readable.iter().any(|folder| path.starts_with(folder));
@@ -86,7 +93,8 @@ pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
         SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| is_checkout(folder) && !is_readable(folder))
     {
         tracing::warn!(
-            "sandboxed tasks cannot read {}, which has a .git or .env; add it to {READABLE_VARIABLE} if they may",
+            "sandboxed tasks cannot read {}, which has a .git or .env and so may hold credentials; add it to \
+             {READABLE_VARIABLE} to let them read it",
             folder.display()
         );
     }
@@ -111,7 +119,8 @@ pub fn python_user_base() -> Option<PathBuf> {
     has_python.then_some(base)
 }
 
-/// Returns the installations that a program on the agent's `PATH` links to, as those of pipx and Homebrew do.
+/// Returns the paths that a task must be able to read if `program` is a symbolic link, as the programs of pipx and
+/// Homebrew are: the link's targets, and the installations that they belong to.
 pub fn for_program(program: PathBuf) -> Vec<PathBuf> {
     let needed = |target: PathBuf| match target.parent().filter(|bin| bin.ends_with("bin")) {
         Some(bin) => installation(bin),
@@ -126,8 +135,9 @@ pub(super) fn link_targets(program: PathBuf) -> impl Iterator<Item = PathBuf> {
     std::iter::successors(Some(program), follow).skip(1).take(LINKS_MAX)
 }
 
-/// Returns a directory of programs and what they need of its surroundings. That is rarely the whole parent directory,
-/// which for `~/.cargo/bin` has credentials, and for a virtual environment may be a project.
+/// Returns the paths that a task must be able to read in order to run the programs in the folder `bin`: that folder,
+/// and neighbours such as `lib` and `share`. The whole parent directory is rarely included. For `~/.cargo/bin` it holds
+/// credentials, and for a virtual environment it may be a user's project.
 pub fn installation(bin: &Path) -> Vec<PathBuf> {
     let paths_of = |bin: &Path| {
         let mut paths = vec![bin.to_owned()];
@@ -153,22 +163,25 @@ pub fn installation(bin: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Whether a directory is a working copy, which often has credentials, so that only the owner may grant it.
+/// Whether a directory looks like a source checkout, because it has a `.git` or `.env`. Such a directory often holds
+/// credentials, so tasks may read it only if the agent's owner grants it explicitly.
 fn is_checkout(folder: &Path) -> bool {
     [".env", ".git"].iter().any(|name| folder.join(name).exists())
 }
 
-/// Whether a directory is or contains the user's home directory or `/tmp`, which only the owner may grant.
+/// Whether a directory is or contains the user's home directory or `/tmp`. Tasks may read such a directory only if the
+/// agent's owner grants it explicitly.
 fn is_personal(folder: &Path) -> bool {
     let Ok(folder) = folder.canonicalize() else { return false };
     let personal = std::env::home_dir().into_iter().chain(["/tmp".into()]);
     personal.filter_map(|path| path.canonicalize().ok()).any(|path| path.starts_with(&folder))
 }
 
-/// Returns what to grant so that the system's programs and `paths` can be read, but nothing that is hidden. All of it
-/// exists, and no path lies beneath another.
+/// Returns the paths that a sandbox must make readable so that tasks can read the system's programs and `paths`, but
+/// nothing that the policy hides. Every returned path exists, and none lies beneath another.
 ///
-/// If the folder `job_software` is among the `paths`, it is granted even though it lies beneath a hidden one.
+/// If the folder `job_software` is among the `paths`, it is included even though it lies in a hidden folder, such as
+/// the agent's data directory.
 pub fn resolve(policy: &SandboxPolicy, paths: Vec<PathBuf>, job_software: Option<&Path>) -> Vec<String> {
     let hidden = excluded(policy);
     let is_exempt =
@@ -198,8 +211,9 @@ fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> 
     visible.into_iter().filter_map(|path| path.into_os_string().into_string().ok()).collect()
 }
 
-/// Adds `path`, which resolves to `real`. Landlock cannot exclude part of a directory, so one that contains something
-/// hidden is replaced by its other entries.
+/// Adds `path`, whose real path is `real`, to the readable paths in `found`, leaving out everything that is `hidden`.
+/// Landlock cannot exclude part of a directory, so if the directory contains something hidden, its other entries are
+/// added one by one instead.
 pub(super) fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found: &mut Vec<PathBuf>) {
     if hidden.iter().any(|hidden| real.starts_with(hidden)) {
         return;

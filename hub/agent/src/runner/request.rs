@@ -1,4 +1,4 @@
-//! What a runner can be asked to run, and under which restrictions.
+//! Describes what to run in a sandbox, with which isolation level and under which resource limits.
 
 use forge_event::Resources;
 use serde::{Deserialize, Serialize};
@@ -15,13 +15,14 @@ pub enum Isolation {
     Namespaces,
     /// Landlock and seccomp.
     Landlock,
-    /// Like `Landlock`, but commands share `/tmp`, `/dev/shm` and `/proc`, and may use `chmod` and Unix sockets. The agent
-    /// deletes what appears in those folders, so it has to have a container to itself.
+    /// Like `Landlock`, but commands share `/tmp`, `/dev/shm` and `/proc`, and may use `chmod` and Unix sockets. The
+    /// agent deletes new files in `/tmp` and `/dev/shm`, so it must run in a container of its own.
     Container,
     Seccomp,
     /// A separate process without namespaces, Landlock or seccomp.
     Process,
-    /// Like an ordinary child process, with the agent's environment and user. Only at this level can that be root.
+    /// No isolation: the task runs like an ordinary child process, with the agent's environment and user. This is the
+    /// only level at which a task can run as root.
     Host,
 }
 
@@ -30,7 +31,8 @@ impl Isolation {
     pub const ALL: [Isolation; 5] =
         [Isolation::Full, Isolation::Namespaces, Isolation::Landlock, Isolation::Seccomp, Isolation::Process];
 
-    /// Returns the name that the agent lists among its software.
+    /// Returns the level's name, such as `sandbox-full`. The agent advertises it as installed software, so that jobs
+    /// can require it.
     pub fn name(self) -> &'static str {
         match self {
             Isolation::Full => "sandbox-full",
@@ -67,13 +69,14 @@ impl Isolation {
 /// What a task may use, together with all its descendants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Limits {
-    /// CPU time per second. The number of processes is limited in proportion. Both need a cgroup.
+    /// How many CPUs' worth of time the task may use. The limit on its number of processes is proportional to this.
+    /// Both limits are enforced only if the agent can create cgroups.
     pub cpus: Option<u32>,
-    /// Anonymous memory, resident or swapped.
+    /// The limit on the task's anonymous memory, whether resident or swapped out. `None` means no limit.
     pub memory_bytes: Option<u64>,
-    /// The size of the scratch directory, not counting inputs.
+    /// The limit on the size of the task's scratch directory, not counting its inputs. `None` means no limit.
     pub disk_bytes: Option<u64>,
-    /// Wall-clock time.
+    /// The task's time limit, in wall-clock time.
     pub time: Duration,
     /// The time between SIGTERM and SIGKILL.
     pub grace_period: Duration,
@@ -96,10 +99,10 @@ impl Limits {
 /// What a task in the sandbox does.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Action {
-    /// Exits as soon as it is confined.
+    /// Does nothing, and exits once the sandbox has been set up. This tests whether an isolation level works.
     Probe,
     Exec(ProcessSpec),
-    /// Reads a slab of a variable of a NetCDF file, from sample `first` on.
+    /// Extracts some consecutive samples of a variable from a NetCDF file, starting at sample `first`.
     Netcdf {
         variable: Option<String>,
         first: u64,
@@ -122,14 +125,15 @@ impl Action {
     }
 }
 
-/// A program of the agent's machine, and how to start it.
+/// A program to start in the sandbox, with its arguments and environment.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProcessSpec {
     pub name: String,
-    /// Absolute, relative to the working directory, or a name to look up on the `PATH` in `environment`.
+    /// The program to execute: an absolute path, a path relative to the working directory, or a name to look up on the
+    /// `PATH` in `environment`.
     pub path: String,
     pub arguments: Vec<String>,
-    /// The complete environment.
+    /// All environment variables of the program. It inherits no others.
     pub environment: Vec<(String, String)>,
     /// Absolute paths that the program may read and execute, besides the system's programs and libraries. Only
     /// [`Sandbox::run`](super::Sandbox::run) grants them; the paths of a workspace are fixed when it is created.
@@ -141,7 +145,8 @@ pub struct ProcessSpec {
 impl ProcessSpec {
     /// Looks up a program on the agent's `PATH`.
     ///
-    /// It may read the libraries that are installed next to it, and start later matches, as a wrapper script does.
+    /// The program is allowed to read the libraries that are installed next to it. It may also run programs of the same
+    /// name later on the `PATH`, which a wrapper script needs.
     pub fn find(name: &str) -> Option<ProcessSpec> {
         let search_path = std::env::var("PATH").ok()?;
         let matches: Vec<PathBuf> = on_path(name, &search_path).filter_map(|path| path.canonicalize().ok()).collect();

@@ -18,7 +18,8 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// The agent's data structures for a file's contents take at most this multiple of its size.
+/// Parsing a file takes at most this many times its size in memory. A shard may therefore read a scratch file only up
+/// to its reserved memory divided by this number.
 const PARSED_FACTOR: u64 = 4;
 /// Maximum size of a file that is read into memory, whatever the shard has reserved.
 const READ_BYTES_MAX: u64 = 1 << 30;
@@ -205,7 +206,10 @@ impl Scratch {
         let bytes = range.end - range.start;
         let limit = self.read_bytes_max;
         if bytes > limit {
-            let detail = format!("`{name}` is {bytes} bytes long, which exceeds the shard's read limit of {limit}");
+            let detail = format!(
+                "`{name}` is {bytes} bytes long, which exceeds the shard's read limit of {limit} bytes for a file that \
+                 the agent loads into memory"
+            );
             return Err(Fault::new(FailureCode::OutOfMemory, detail));
         }
         let mut contents = vec![0; bytes as usize];
@@ -263,5 +267,5 @@ pub(super) fn unwritable(error: io::Error) -> Stop {
 }
 
 fn unreadable(name: &str, error: io::Error) -> Fault {
-    Fault::new(FailureCode::ScratchUnreadable, format!("{name}: {error}"))
+    Fault::new(FailureCode::ScratchUnreadable, format!("cannot read the scratch file {name}: {error}"))
 }

@@ -1,7 +1,8 @@
-//! The agent's only copy of each read-only input, which workspaces mount or link.
+//! Keeps one copy of each read-only input on the agent's disk, which is mounted or linked into the working directory of
+//! every task that needs it.
 //!
-//! The unit is an entry of the folder in which tasks run, or of one above it, so that jobs with different scripts can
-//! share a data set.
+//! Inputs are shared in units of one top-level file or folder, of the folder in which tasks run or of a folder above
+//! it. Two jobs with different scripts can therefore still share a folder of data.
 
 use super::input_space::{InputSpace, Reservation};
 use super::scratch::{remove_tree, unwritable};
@@ -21,10 +22,10 @@ use std::sync::{Arc, Mutex, PoisonError, TryLockError, Weak};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// How often a task looks whether another has finished a copy.
+/// How often a task checks whether another task has finished writing the shared copy of an input that both need.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The copies that an agent's workspaces are using.
+/// The shared copies of read-only inputs that the tasks on this agent are currently using.
 #[derive(Debug, Default)]
 pub(super) struct CopyIndex {
     /// The private folder that has all copies.
@@ -32,12 +33,13 @@ pub(super) struct CopyIndex {
     by_key: BTreeMap<Digest, Weak<SharedCopy>>,
 }
 
-/// One file or folder. It is removed when the last workspace drops it.
+/// The copy of one read-only input file or folder, which is shared by all tasks that need it. It is deleted when the
+/// last task's workspace drops it.
 #[derive(Debug)]
 struct SharedCopy {
     /// The absolute path of the file or folder.
     root: PathBuf,
-    /// The path of the file or folder among the inputs.
+    /// The relative path that the file or folder has among a task's inputs.
     unit: String,
     is_complete: AtomicBool,
     /// Held by the task that is writing the copy.
@@ -46,12 +48,13 @@ struct SharedCopy {
     _folder: Arc<TempDir>,
 }
 
-/// The copies that one workspace holds, by their paths in its working directory.
+/// The shared copies of read-only inputs that one task's workspace uses, keyed by their paths in its working directory.
 #[derive(Debug, Default)]
 pub(super) struct SharedCopies(BTreeMap<String, Arc<SharedCopy>>);
 
 impl SharedCopies {
-    /// Returns the copies of `inputs`, and creates those below `folder` that no other workspace has.
+    /// Returns the shared copies of the read-only `inputs`. Any that no other task is using yet are downloaded and
+    /// written below `folder`.
     ///
     /// # Errors
     /// Fails if an input does not fit into `space`, or cannot be downloaded or written.
@@ -68,8 +71,8 @@ impl SharedCopies {
             let unit = parents(input.path()).find(|folder| !leads_to_tasks(folder)).unwrap_or(input.path());
             groups.entry(unit).or_default().push(input);
         }
-        // A task can lock a shared file, so projects share none. The key also says where the contents are stored,
-        // because a client can claim a digest without having the file.
+        // The key includes the project, because a task can lock a shared file and so disturb other projects' tasks. It
+        // also includes where the contents are stored, because a client can state a digest without having the file.
         let project = host.shard_blobs().map(ShardBlobs::project);
         let mut copies = BTreeMap::new();
         let mut missing = Vec::new();
@@ -99,7 +102,8 @@ impl SharedCopies {
 }
 
 impl CopyIndex {
-    /// Returns the copy with this key. A new one has its disk space, but no files yet.
+    /// Returns the shared copy of an input with this key, or registers a new one. A new copy has its disk space
+    /// reserved, but its files are not written yet.
     fn find_or_add(
         &mut self,
         key: Digest,
@@ -125,7 +129,8 @@ impl CopyIndex {
         Ok(copy)
     }
 
-    /// Returns the folder of the copies, and starts afresh if none is in use or the agent's owner has deleted them.
+    /// Returns the folder that holds all shared copies. If no copy is in use, or the folder has been deleted, this
+    /// creates a new folder in `parent` and clears the index.
     fn folder(&mut self, parent: &Path) -> Result<Arc<TempDir>, Stop> {
         if let Some(folder) = self.folder.upgrade()
             && folder.path().exists()
@@ -152,7 +157,8 @@ impl SharedCopy {
         }
     }
 
-    /// Writes the copy, or waits for the task that is doing so. If that one fails, this one takes over.
+    /// Makes sure that the files of this shared copy have been written. If another task is writing them, this waits,
+    /// and writes them itself if that task fails.
     fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn BlobHost) -> Result<(), Stop> {
         let _writer = loop {
             match self.writer.try_lock() {

@@ -1,4 +1,4 @@
-//! Creates the file of an input, with its contents, its executable bit and its modification time.
+//! Creates a task's input files on disk, with their contents, executable bits and modification times.
 
 use super::scratch::unwritable;
 use crate::blobs::BlobHost;
@@ -13,7 +13,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// The largest size that a placeholder shows. Common file systems allow it.
+/// The largest apparent size of a placeholder, the unreadable sparse file that stands in for an input that was not
+/// sent. Common file systems allow files of this size.
 const PLACEHOLDER_BYTES_MAX: u64 = 1 << 40;
 
 /// Whether a task may write to a file or a folder.
@@ -44,7 +45,8 @@ pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Bl
     Ok(())
 }
 
-/// Creates a hard link to the shared copy of a file.
+/// Creates a hard link at `path` to `copy`, the copy of an input file that several tasks share. It first resets the
+/// copy's modification time if a task has changed that.
 ///
 /// # Errors
 /// If the file system has no hard links, or the file has as many as it can.
@@ -66,7 +68,7 @@ pub(super) fn create_placeholder(
     permission: Permission,
 ) -> io::Result<File> {
     let file = File::create_new(path)?;
-    // Exceeding the agent's own limit would kill it.
+    // Stay within the agent's own limit on file sizes (`ulimit -f`), because exceeding it would kill the agent.
     let bytes_max = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX).min(PLACEHOLDER_BYTES_MAX);
     file.set_len(bytes.min(bytes_max))?;
     if let Some(time) = mtime(entry) {
@@ -76,7 +78,8 @@ pub(super) fn create_placeholder(
     Ok(file)
 }
 
-/// Returns whether a file is unreadable to its owner, as a placeholder is.
+/// Returns whether a file looks like a placeholder for an input that was not sent, which it does if even its owner may
+/// not read it.
 pub fn is_placeholder(file: &fs::Metadata) -> bool {
     file.permissions().mode() & 0o400 == 0
 }

@@ -1,4 +1,5 @@
-//! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
+//! The supervisor process of a sandbox. It starts the confined process, which runs the tasks, enforces each task's
+//! limits from outside, and makes sure that none of a task's processes is left running.
 
 use super::backoff::{ACTIVITY_BYTES_MIN, Backoff, INTERVAL_MIN};
 use super::cgroup::Cgroup;
@@ -19,20 +20,24 @@ use std::time::{Duration, Instant};
 /// The interval between memory samples grows to this multiple of what a sample takes, but not beyond [`SLOW_INTERVAL_MAX`].
 const SAMPLE_COST_FACTOR: u32 = 20;
 const SLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Disk space is measured less often, because it takes a walk of the directory.
+/// The shortest interval between measurements of a task's disk usage. It is longer than that for memory, because each
+/// measurement walks the task's directories.
 const SCRATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// A task's `~/.cache` may have many files, so it is measured only once the disk has lost this much free space.
 const CACHE_GROWTH_BYTES_MIN: u64 = 16 << 20;
-/// Replaces [`SCRATCH_INTERVAL`] while neither the task's memory nor the free disk space changes.
+/// The interval between measurements of a task's disk usage while the task seems inactive, because neither its memory
+/// nor the free disk space changes. Otherwise [`SCRATCH_INTERVAL`] applies.
 const QUIET_SCRATCH_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the confined process may take to finish a report that it has begun to send.
 const REPORT_DEADLINE: Duration = Duration::from_secs(1);
-/// How long the processes that SIGTERM kills may delay the signal to the others, in total.
+/// When a task is stopped, its processes get SIGTERM one by one, parents first, and each that dies of it is waited for
+/// before the next is signalled. This limits the total time of those waits.
 const DYING_TIME_MAX: Duration = Duration::from_millis(500);
 const FIRST_INHERITED_FD: i32 = 3;
 const REAP_INTERVAL: Duration = Duration::from_micros(500);
 
-/// Runs in the base of the scratch directory, until the agent closes its socket or a task leaves something behind.
+/// The main function of a sandbox's supervisor process, which starts in the scratch directory. It runs the tasks that
+/// the agent sends, until the agent closes its socket or a task leaves the sandbox unfit for reuse.
 pub fn main() -> io::Result<()> {
     let agent = message::parent_socket()?;
     let mut confined = match Confined::start(message::receive(&agent)?) {
@@ -51,19 +56,21 @@ pub fn main() -> io::Result<()> {
     served
 }
 
-/// Returns how long to wait after a sample that took `cost`.
+/// Returns how long to wait before measuring a task's memory again, given that the last measurement took `cost`.
+/// Expensive measurements are repeated less often.
 pub fn sample_interval(cost: Duration) -> Duration {
     (cost * SAMPLE_COST_FACTOR).clamp(INTERVAL_MIN, SLOW_INTERVAL_MAX)
 }
 
-/// The confined process.
+/// The supervisor's handle to the confined process: the child inside the sandbox that starts the tasks. It also holds
+/// the state of the current task.
 struct Confined {
     pid: Pid,
     socket: UnixStream,
     profile: Profile,
     /// The free disk space when the current task started.
     free_bytes: u64,
-    /// The CPU time that has been reported.
+    /// The total CPU time of this sandbox's tasks that has already been reported to the agent.
     cpu_time: Duration,
     is_reaped: bool,
     /// Whether this process has received SIGTERM during the current task.
@@ -89,7 +96,7 @@ impl Confined {
     /// Prepares this process to supervise, and starts the process that will confine itself.
     fn start(profile: Profile) -> io::Result<Confined> {
         // Detach from the agent's terminal, so that Ctrl-C drains the agent without killing its tasks.
-        setsid().context("start a session")?;
+        setsid().context("start a new process session for the sandbox")?;
         // The agent may have inherited open files from its parent. Tasks must not inherit them, since they bypass the
         // sandbox.
         close_fds::set_fds_cloexec(FIRST_INHERITED_FD, &[]);
@@ -97,7 +104,7 @@ impl Confined {
         let (socket, theirs) = UnixStream::pair()?;
         let mut command = Command::new(platform::own_executable()?);
         command.arg0("forge-runner").arg(CONFINE).stdin(OwnedFd::from(theirs));
-        let pid = Pid::from_child(&command.spawn().context("start the confined process")?);
+        let pid = Pid::from_child(&command.spawn().context("start the helper process inside the sandbox")?);
         Ok(Confined {
             pid,
             socket,
@@ -110,10 +117,16 @@ impl Confined {
         })
     }
 
-    /// Sends the confined process its profile, then runs the agent's orders until the runner cannot be reused.
+    /// Sends the sandbox's settings to the confined process, and tells the agent whether it could apply them. Then runs
+    /// the tasks that the agent sends, until one leaves the sandbox unfit for reuse.
     fn serve(&mut self, agent: &UnixStream) -> io::Result<()> {
         let ready = message::send(&self.socket, &self.profile).and_then(|()| message::receive::<Ready>(&self.socket));
-        message::send(agent, &ready.unwrap_or_else(|error| Err(format!("the confined process failed: {error}"))))?;
+        message::send(
+            agent,
+            &ready.unwrap_or_else(|error| {
+                Err(format!("the helper process inside the sandbox failed while starting: {error}"))
+            }),
+        )?;
         self.socket.set_read_timeout(Some(REPORT_DEADLINE))?;
         loop {
             let (order, channel) = message::receive_order(agent)?;
@@ -200,7 +213,8 @@ impl Confined {
 
     /// Waits until the task ends, a limit is exceeded or the agent closes its socket.
     ///
-    /// A worker is idle most of the time, so it is sampled slowly unless the agent asks for more.
+    /// A long-lived Python worker is idle most of the time, so its usage is measured rarely, except when the agent asks
+    /// for a measurement.
     fn watch(&mut self, order: &Order, agent: &UnixStream, peak_memory_bytes: &mut u64) -> io::Result<Report> {
         let start = Instant::now();
         let limits = self.profile.limits;
@@ -335,8 +349,9 @@ impl Confined {
 
 /// Sends SIGTERM to all descendants, parents first.
 ///
-/// A process that the signal kills has to act on it before its children get theirs. A wrapper script would otherwise
-/// complete its `wait` on the way out, and take with it the exit code that announces a checkpoint.
+/// A process that the signal kills must have begun to exit before its children are signalled. Otherwise a wrapper
+/// script could still reap its child just before dying, and the child's exit code, which may announce a checkpoint,
+/// would be lost.
 fn terminate_descendants() {
     let deadline = Instant::now() + DYING_TIME_MAX;
     for pid in usage::descendants() {
@@ -350,8 +365,8 @@ fn terminate_descendants() {
     }
 }
 
-/// Linux marks a process that a signal is about to kill with a pending SIGKILL. Source: `complete_signal` in
-/// `kernel/signal.c`.
+/// Returns whether a process is about to be killed by a signal that it has not acted on yet. Linux marks such a process
+/// with a pending SIGKILL. Source: `complete_signal` in `kernel/signal.c`.
 fn has_fatal_signal_pending(pid: Pid) -> bool {
     let status = usage::read_proc(format!("/proc/{}/status", pid.as_raw_pid())).unwrap_or_default();
     let pending = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigPnd:")?.trim(), 16).ok());

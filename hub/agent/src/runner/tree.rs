@@ -39,7 +39,8 @@ fn reclaim_folder(parent: BorrowedFd<'_>, name: &Path) -> io::Result<OwnedFd> {
     Ok(folder)
 }
 
-/// Opens the directory at a relative path, whose components are separated by `/` and are not `..`. It may be empty.
+/// Opens the directory at `path` below `root`, without following symbolic links. The components of `path` are separated
+/// by `/` and must not be `..`. An empty path opens `root` itself.
 pub fn open_folders(root: BorrowedFd<'_>, path: &str) -> io::Result<OwnedFd> {
     path.split_terminator('/').try_fold(root.try_clone_to_owned()?, open_folder)
 }

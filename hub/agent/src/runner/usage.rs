@@ -11,7 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What a process costs besides its own pages. Charging for it also limits the number of processes.
+/// The memory that is counted against a task for each of its processes, on top of the process's own pages. Because of
+/// this charge, the memory limit also limits the number of processes.
 const PROCESS_BYTES: u64 = 1 << 20;
 /// The fields of `/proc/PID/status` for private and for shared memory. Pages of files do not count, since the kernel
 /// can drop them.
@@ -20,13 +21,15 @@ const RESIDENT_FIELDS: [&[&str]; 2] = [&["RssAnon:", "VmSwap:", "VmPTE:"], &["Rs
 const PROPORTIONAL_FIELDS: [&[&str]; 2] = [&["Pss_Anon:", "SwapPss:"], &["Pss_Shmem:"]];
 /// The unit of the times in `/proc/PID/stat`.
 const TICK: Duration = Duration::from_millis(10);
-/// What a directory entry costs besides its contents. Charging for it also limits the number of files.
+/// The disk space that is counted against a task for each file or folder, on top of its contents. Because of this
+/// charge, the disk limit also limits the number of files.
 pub const ENTRY_BYTES: u64 = 4096;
 const ENTRIES_MAX: usize = 4 * forge_tasks::command::TREE_ENTRIES_MAX;
 /// Enough for most of the files in `/proc` that are read here.
 const PROC_FILE_BYTES: usize = 4096;
 
-/// Reads a file in `/proc`. It claims to be empty, so `fs::read` would take it in many small parts.
+/// Reads a file in `/proc`, or returns `None` if that fails. Such files report a size of 0, so `fs::read` would start
+/// with a tiny buffer and need many system calls.
 pub fn read_proc(path: impl AsRef<Path>) -> Option<String> {
     let mut bytes = Vec::with_capacity(PROC_FILE_BYTES);
     // `take` hides the file's size from `read_to_end`.
@@ -51,7 +54,8 @@ pub fn descendants() -> Vec<Pid> {
 
 /// Returns the memory that all descendants use, or `peak_bytes` if that is more.
 ///
-/// The files in the `/dev/shm` of `shm_owner` count as shared memory, whether or not they are mapped.
+/// `shm_owner` is a process in the sandbox. The files in the `/dev/shm` that it sees count as shared memory, whether or
+/// not they are mapped. `held` is further memory that is not part of any process's resident size.
 pub fn peak_memory_bytes(peak_bytes: u64, shm_owner: Option<Pid>, held: super::held::HeldMemory) -> u64 {
     let files = shm_owner.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
     let file_bytes = files.map_or(0, |files| (files.f_blocks - files.f_bfree) * files.f_frsize);
@@ -94,13 +98,15 @@ fn bytes_in(text: &str, fields: &[&str]) -> u64 {
     values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() * 1024
 }
 
-/// Returns the CPU time of the processes that `confined` has reaped.
+/// Returns the CPU time of the exited children that `confined`, the sandboxed process that starts tasks, has waited
+/// for.
 pub fn reaped_cpu_time(confined: Pid) -> Duration {
     let [_, reaped] = cpu_times(confined);
     reaped
 }
 
-/// Returns the CPU time of all descendants of `confined`, alive or reaped.
+/// Returns the CPU time of all processes, running or exited, that descend from `confined`, the sandboxed process that
+/// starts tasks.
 pub fn cpu_time(confined: Pid) -> Duration {
     let alive = descendants().into_iter().filter(|pid| *pid != confined).flat_map(cpu_times);
     reaped_cpu_time(confined) + alive.sum::<Duration>()
@@ -147,7 +153,8 @@ pub fn disk_bytes(folders: &[impl AsRef<Path>], excluded: &BTreeSet<u64>) -> u64
                 folders.push(entry.path());
             }
             let is_first_link = file.nlink() == 1 || linked.insert(file.ino());
-            // A placeholder is sparse and is never uploaded, so its length costs nothing.
+            // A placeholder (an empty stand-in for an input that was not sent) is a sparse file and is never uploaded,
+            // so its length does not count.
             let length = if super::staging::is_placeholder(&file) { 0 } else { file.len() };
             let content_bytes = if is_first_link { length.max(file.blocks() * 512) } else { 0 };
             bytes = bytes.saturating_add(content_bytes).saturating_add(ENTRY_BYTES);

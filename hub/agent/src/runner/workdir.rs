@@ -52,7 +52,8 @@ impl Version {
 /// Every entry of a workspace's folder, by path.
 type Listing = BTreeMap<String, Version>;
 
-/// The history of a writable copy. The paths that it returns are relative to the folder in which tasks run.
+/// Tracks what tasks change in their writable copy of a job's files, so that the changes can be returned as outputs and
+/// then undone for the next task. The paths that it returns are relative to the folder in which tasks run.
 #[derive(Debug, Default)]
 pub struct Workdir {
     prefix: String,
@@ -66,7 +67,8 @@ pub struct Workdir {
     current: Listing,
     /// Whether the last scan stopped because there were too many entries.
     is_truncated: bool,
-    /// Whether a file may have changed within the current tick of the file system's clock.
+    /// Whether a file may have changed within the current tick of the file system's clock. A second write in the same
+    /// tick would leave the file's change time as it is, and so go unnoticed.
     is_racy: bool,
 }
 
@@ -79,7 +81,8 @@ impl Workdir {
         self.current.contains_key(path)
     }
 
-    /// Notes that the agent has created an entry and its folders, which are therefore not a task's changes.
+    /// Records that the agent itself has created `path` and its parent folders, so that they are not mistaken for
+    /// changes made by a task.
     pub(super) fn record(&mut self, work: BorrowedFd<'_>, path: &str) -> io::Result<()> {
         for path in super::parents(path).chain([path]) {
             if !self.contains(path) {
@@ -97,7 +100,8 @@ impl Workdir {
         self.own.clear();
     }
 
-    /// Waits until a write would give any file a new change time. It reads the clock by touching the folder `probe`.
+    /// Waits for the file system's clock to advance, so that any later write gives a file a new change time and is
+    /// detected. The clock is read by touching the folder `probe`.
     pub(super) fn await_tick(&mut self, probe: BorrowedFd<'_>) -> io::Result<()> {
         if !std::mem::take(&mut self.is_racy) {
             return Ok(());
@@ -116,7 +120,8 @@ impl Workdir {
         Ok(())
     }
 
-    /// Looks at every entry after a task has run. Fails only for a reason that the task cannot have caused.
+    /// Lists the whole working directory after a task has run, so that it can be compared with the listing from before
+    /// the task. Fails only for a reason that the task cannot have caused.
     pub(super) fn scan(&mut self, work: BorrowedFd<'_>) -> io::Result<()> {
         fchmod(work, tree::FOLDER_MODE)?;
         let entries_max = self.current.len().min(2 * TREE_ENTRIES_MAX) + TREE_ENTRIES_MAX;
@@ -138,12 +143,13 @@ impl Workdir {
         Ok(())
     }
 
-    /// Returns whether the last task has left too many entries for its changes to be known.
+    /// Returns whether the last scan stopped early because the task had created too many files and folders. The task's
+    /// changes are then not fully known.
     pub fn is_truncated(&self) -> bool {
         self.is_truncated
     }
 
-    /// Returns whether no task has changed anything but Python's bytecode.
+    /// Returns whether the files are still as the agent staged them, apart from Python's `__pycache__` folders.
     pub fn is_pristine(&self) -> bool {
         let mut changes = differences(&self.current, &self.original).chain(differences(&self.original, &self.current));
         changes.all(|(path, _)| is_bytecode(path))
@@ -194,7 +200,8 @@ impl Workdir {
         deleted
     }
 
-    /// Returns the type of an entry that is one of the task's own inputs, or a shared one that is unchanged.
+    /// Returns the file type of `path` if it is an input: either one that only the current task has, or one that all
+    /// tasks share and that is unchanged. Returns `None` for any other path.
     pub fn input(&self, path: &str) -> Option<FileType> {
         let path = format!("{}{path}", self.prefix);
         let version = self.current.get(&path)?;
@@ -206,8 +213,9 @@ impl Workdir {
         if is_generated || is_bytecode(path) { None } else { path.strip_prefix(&self.prefix) }
     }
 
-    /// Returns whether a task has created an environment or a cache. Its user's was not sent, and must not be mixed
-    /// with it.
+    /// Returns whether `folder` is a software environment or a cache, such as a virtualenv, that a task has created.
+    /// Such a folder is not returned as an output: the user may have their own at the same path, which was not
+    /// uploaded, and the two must not be mixed.
     fn is_new_cache(&self, folder: &str) -> bool {
         let has_marker = |marker: &&str| self.contains(&format!("{folder}/{marker}"));
         !self.original.contains_key(folder) && GENERATED_MARKERS.iter().any(has_marker)
@@ -216,7 +224,9 @@ impl Workdir {
     /// Removes every entry that differs from the original. The caller has to stage the missing inputs again.
     pub(super) fn remove_changes(&mut self, work: BorrowedFd<'_>) -> io::Result<()> {
         if self.is_truncated || self.current.values().any(|version| version.kind == FileType::Unknown) {
-            return Err(io::Error::other("not all changes are known"));
+            return Err(io::Error::other(
+                "cannot undo the task's changes: its working directory could not be listed completely",
+            ));
         }
         let changed = Vec::from_iter(differences(&self.current, &self.original).map(|(path, _)| path.clone()));
         for path in changed {

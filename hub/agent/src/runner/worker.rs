@@ -1,7 +1,8 @@
 //! A program that keeps running in a workspace, and serves requests over a socket that is its standard input.
 //!
-//! The agent talks to it directly, so a request costs the supervisor nothing. The supervisor still enforces the limits on
-//! memory and disk space, but samples at the full rate only because the agent asks it to while it waits for a reply.
+//! The agent talks to the program directly, so requests do not pass through the supervisor, the process that watches
+//! the sandbox. The supervisor still enforces the limits on memory and disk space. It measures usage at the full rate
+//! only while the agent waits for a reply, because the agent then asks for each measurement.
 
 use super::backoff::INTERVAL_MIN;
 use super::message::{self, End, Order, Status, Usage};
@@ -16,7 +17,7 @@ use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-/// Why a [`Worker`] did not reply. It cannot be used any more.
+/// Why a [`Worker`] did not reply. In either case, the worker cannot be used any more.
 #[derive(Debug)]
 pub enum Halt {
     /// The program has ended, or has exceeded a limit or its deadline.
@@ -40,11 +41,11 @@ pub struct Worker {
     /// The non-blocking socket to the program. `None` once the program has closed it.
     channel: Option<UnixStream>,
     end: Option<End>,
-    /// See `Report::is_interrupted`.
+    /// Whether the program was told to stop, by the agent or by a signal to all of the agent's processes.
     pub is_interrupted: bool,
     /// The resource usage since the last call of [`Worker::take_usage`].
     usage: Usage,
-    /// When the next sample is due at the shortest interval.
+    /// When the program's resource usage is next due to be measured, assuming the shortest sampling interval.
     measure_at: Instant,
     /// When the agent was last waiting on the program or reading its output. `measure_at` is postponed by the idle time
     /// since then.
@@ -78,7 +79,8 @@ impl Worker {
         })
     }
 
-    /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
+    /// Prepares an idle worker for its next request, and discards what it has printed while idle. Returns `false` if
+    /// the program has ended or has sent something unasked, and so cannot be reused.
     pub fn wake(&mut self) -> bool {
         let now = Instant::now();
 
@@ -151,7 +153,7 @@ impl Worker {
         self.end.is_none() && self.channel.as_ref().is_some_and(|channel| rustix::io::ioctl_fionread(channel) == Ok(0))
     }
 
-    /// Waits for one tick at most, and returns whether there is something to receive.
+    /// Waits for one polling interval at most, and returns whether the program has sent something to receive.
     ///
     /// # Errors
     /// See [`Halt`].
@@ -159,7 +161,8 @@ impl Worker {
         self.wait(PollFlags::IN, deadline, observer)
     }
 
-    /// Waits for one tick at most, and returns whether the channel is ready for `events`.
+    /// Waits for one polling interval at most, and returns whether the socket to the program is ready for `events`.
+    /// Stops the program if `deadline` has passed or `observer` asks for a stop.
     fn wait(&mut self, events: PollFlags, deadline: Instant, observer: &mut dyn Observer) -> Result<bool, Halt> {
         observer.tick()?;
         let now = Instant::now();
@@ -254,12 +257,12 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns what has been measured since the last call.
+    /// Returns the CPU time and peak memory that have been measured since the last call, and resets them.
     pub fn take_usage(&mut self) -> Usage {
         std::mem::take(&mut self.usage)
     }
 
-    /// Passes on all that the program has printed so far.
+    /// Passes everything that the program has printed so far to `observer`.
     ///
     /// # Errors
     /// An error from `observer`.

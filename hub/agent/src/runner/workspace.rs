@@ -46,8 +46,9 @@ const INCOMING: &str = "incoming";
 #[derive(Debug, Default)]
 pub struct Access {
     pub readable: Vec<PathBuf>,
-    /// The prefix of the environment that the agent has installed for the job, as an absolute path without links. It is
-    /// the only path in a hidden directory that can be `readable`, and is not searched for credentials.
+    /// The root folder of the software environment that the agent has installed for the job, as an absolute path
+    /// without links. It may be listed in `readable` although it lies in a directory that is hidden from tasks, which
+    /// no other path may. It is not searched for credentials.
     pub job_software: Option<PathBuf>,
     pub devices: Vec<String>,
     pub has_network: bool,
@@ -63,11 +64,12 @@ pub struct Access {
     /// The folder of an unpacked image, which replaces the system's programs and libraries.
     pub image: Option<String>,
     pub client: ClientPaths,
-    /// The folder of this machine in which tasks start, if they run in place.
+    /// For a job that runs in place, the existing folder on this machine in which its tasks start. `None` if they start
+    /// in the workspace's own working directory.
     pub folder: Option<String>,
     pub umask: Option<u32>,
     pub home_cache: Option<HomeCache>,
-    /// Whether to prepare for [`Workspace::add_shared_inputs`].
+    /// Whether more shared inputs may be added while the workspace is in use, with [`Workspace::add_shared_inputs`].
     pub is_extensible: bool,
 }
 
@@ -92,7 +94,8 @@ pub struct Workspace {
     profile: Profile,
     /// The initial state of each directory that tasks can write to, which is restored between tasks.
     snapshots: Vec<(&'static str, Snapshot)>,
-    /// By path: the outermost read-only inputs, and the files that only the current task has.
+    /// The read-only inputs that all tasks share, by path. A read-only folder is listed without its contents.
+    /// `own_inputs` has the read-only files that only the current task has.
     sealed_inputs: BTreeMap<String, Identity>,
     own_inputs: BTreeMap<String, Identity>,
     /// The current task's writable files, as they were staged.
@@ -100,11 +103,14 @@ pub struct Workspace {
     own_input_bytes: u64,
     /// See [`SharedInputs::prefix`].
     pub prefix: String,
-    /// Where tasks find their cache, if `~/.cache` is taken by the agent's software.
+    /// The path of the tasks' persistent cache, if `~/.cache` could not be made a link to it because the agent's
+    /// software is mounted there. Tasks then get this path in `XDG_CACHE_HOME`.
     pub unlinked_cache: Option<String>,
-    /// The shared inputs, if more can be added. No other workspace then has the same folders.
+    /// The current shared inputs, if more can be added later, and otherwise `None`. A workspace that accepts additions
+    /// has its own input folders, so that other workspaces do not see the added files.
     extensible_inputs: Option<Vec<InputFile>>,
-    /// The read-only files among them that were added later, and so may lack a mount.
+    /// The paths of the read-only shared files that were added after the workspace was created. They may not be
+    /// protected by a read-only mount, so a task may have changed them.
     added_files: Vec<String>,
     workdir: Option<Workdir>,
     shared_copies: SharedCopies,
@@ -310,7 +316,8 @@ impl Workspace {
         Ok(identity)
     }
 
-    /// Creates an input file at `path`: a stand-in for the shared copy if there is one, or else a copy of its own.
+    /// Creates an input file at `path`. If the agent keeps a copy of the file for all of its workspaces, this creates
+    /// only a mount point for that copy or a hard link to it. Otherwise, the workspace gets its own copy.
     fn create_file(
         &mut self,
         input: &InputFile,
@@ -372,13 +379,15 @@ impl Workspace {
         }
     }
 
-    /// Returns the runner, and starts another if the last task has ended it.
+    /// Returns the runner (the sandbox processes that run this workspace's tasks), and starts a new one if there is
+    /// none or the last task has ended it.
     fn runner(&mut self, observer: &mut dyn Observer) -> Result<&mut Runner, Stop> {
         let runner = self.take_runner(observer)?;
         Ok(self.runner.insert(runner))
     }
 
-    /// Gives up the runner, which must be dropped before the workspace.
+    /// Hands the runner (the sandbox processes that run tasks) over to the caller, starting one if none is alive. The
+    /// caller must drop the runner before the workspace.
     pub(super) fn take_runner(&mut self, observer: &mut dyn Observer) -> Result<Runner, Stop> {
         match self.runner.take().filter(Runner::is_alive) {
             Some(runner) => Ok(runner),
@@ -386,7 +395,8 @@ impl Workspace {
         }
     }
 
-    /// Returns whether the next task would get the runner of the last.
+    /// Returns whether the sandbox processes that ran the last task are still alive, so that the next task would reuse
+    /// them.
     pub fn has_runner(&self) -> bool {
         self.runner.as_ref().is_some_and(Runner::is_alive)
     }
@@ -436,8 +446,11 @@ impl Workspace {
         self.work.as_fd()
     }
 
-    /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
-    /// A writable copy survives that, and needs [`Workspace::fill_workdir`] before the next task.
+    /// Prepares the workspace for the next task by removing the last task's own inputs and all files that it created.
+    ///
+    /// Returns `None` if the workspace cannot be reused, for example because the task removed or replaced a shared
+    /// input. A workspace whose inputs are a writable copy can be reused even then: call [`Workspace::fill_workdir`]
+    /// before the next task to restore the missing inputs.
     pub fn reset(mut self) -> Option<Workspace> {
         self.own_inputs.clear();
         self.own_input_bytes = 0;
@@ -457,7 +470,8 @@ impl Workspace {
     }
 }
 
-/// Returns the most disk space that an input can count as, with its folders.
+/// Returns an upper bound on the disk usage that is measured for an input once it is staged, including its parent
+/// folders.
 fn staged_bytes(input: &InputFile) -> u64 {
     let entries = input.path().split('/').count() as u64;
     input.entry.bytes() + 2 * entries * ENTRY_BYTES

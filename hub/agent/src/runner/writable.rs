@@ -10,8 +10,11 @@ use std::path::{Path, PathBuf};
 /// How many symbolic links are followed for one path, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// Returns a part of the agent's software that tasks could change if they could write to `folder`, which has no links.
-/// A folder of programs that fails to be listed counts as exposed, because its links could lead anywhere.
+/// Checks whether letting tasks write to `folder` would let them change a program or library that the agent uses.
+/// Returns the path of one such program or library, or `None` if `folder` is safe. `folder` must be a path without
+/// symbolic links.
+///
+/// A folder of programs that cannot be listed is returned too, because the links in it could lead anywhere.
 pub fn exposed_software(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf> {
     let listed = |variable| Vec::from_iter(std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()));
     let programs = Vec::from_iter(policy.protected_programs().cloned());
@@ -42,7 +45,8 @@ pub fn exposed_software(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf
     software.find(|path| path.canonicalize().is_ok_and(|real| real == folder) || can_be_redirected(path, &writable))
 }
 
-/// Returns the links that lead to another folder. A broken one counts, because a task could create its target.
+/// Returns the symbolic links among `entries` that lead to a file in another folder. A broken link is included, because
+/// a task could create its target.
 fn linked_programs(entries: impl Iterator<Item = std::fs::DirEntry>) -> Vec<PathBuf> {
     let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink())).map(|entry| entry.path());
     links
@@ -50,7 +54,7 @@ fn linked_programs(entries: impl Iterator<Item = std::fs::DirEntry>) -> Vec<Path
         .collect()
 }
 
-/// Returns the `bin` of each installation that a link leads to or through.
+/// Follows a chain of symbolic links, and returns each folder named `bin` that contains one of the links' targets.
 fn bins_behind(link: &Path) -> Vec<PathBuf> {
     let folders = readable::link_targets(link.into()).filter_map(|target| target.parent().map(Path::to_owned));
     folders.filter(|folder| folder.ends_with("bin")).collect()

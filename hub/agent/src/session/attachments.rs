@@ -1,7 +1,8 @@
-//! Paces the results that have attachments, so that they cannot crowd out the session's other messages.
+//! Limits how many bytes of attachments (the small logs and files that are sent with a task's result) are in flight, so
+//! that they cannot crowd out the session's other messages.
 //!
-//! The hub may be slow to store one project's attachments. So that those cannot hold up the others, a project that has
-//! none in flight may always send one.
+//! The hub may be slow to store one project's attachments. To keep that project from holding up the others, a project
+//! that has no attachment in flight may always send one.
 
 use forge_event::{AttemptStatus, DurationMs, LeaseId, Phase, ProjectId};
 use forge_protocol::AttemptOutcome;
@@ -14,9 +15,10 @@ use tokio::time::Instant;
 /// The hub is told that a task has ended if its result has not been acknowledged after this long.
 const REPORTED_AGE_MIN: Duration = Duration::from_secs(2);
 
-/// The attachments of one session that the hub has not answered. `S` is the sending half of an attempt's stream.
+/// The results with attachments (a task's small logs and files) that the hub has not acknowledged in this session,
+/// whether they have been sent or are still queued. `S` is the sending half of an attempt's stream.
 pub(super) struct Attachments<S> {
-    /// The project of each task that the hub has assigned in this session, and has not answered.
+    /// The project of each task that the hub has assigned in this session, and has not yet acknowledged or cancelled.
     projects: BTreeMap<LeaseId, ProjectId>,
     /// The number of each project's attachments in flight, if it has any.
     in_flight_counts: BTreeMap<ProjectId, usize>,
@@ -83,7 +85,9 @@ impl<S> Attachments<S> {
         }
     }
 
-    /// Returns the status of a task whose `outcome` is slow to arrive. The hub would otherwise bill it as running.
+    /// Returns the status `Delivering` for a task that has ended, but whose result and attachment the hub has not
+    /// acknowledged within `REPORTED_AGE_MIN`. Without this status, the hub would keep billing the task as running.
+    /// Returns `None` for any other task.
     pub fn status(&self, lease: LeaseId, outcome: &AttemptOutcome) -> Option<AttemptStatus> {
         let AttemptOutcome::Result { bytes, .. } = outcome else { return None };
         if self.unanswered.get(&lease)?.since.elapsed() < REPORTED_AGE_MIN {

@@ -32,10 +32,10 @@ pub enum End {
     Chain(ChainFault),
     /// The agent's capabilities have changed. Only `Hello` carries them, so it starts a new session. It keeps its
     /// leases.
-    #[error("the agent's offer changed")]
+    #[error("the resources or capabilities that the agent offers have changed")]
     OfferChanged,
     /// The agent drained and disconnected cleanly.
-    #[error("the agent left")]
+    #[error("the agent finished draining and disconnected")]
     Left,
     #[error("the agent was stopped")]
     Stopped,

@@ -17,9 +17,10 @@ pub enum ShardEvent {
         result: Vec<u8>,
     },
     Ended(LeaseId, AttemptOutcome),
-    /// A task that was cancelled has stopped, and this result says where its logs are.
+    /// A task that was cancelled has stopped. The encoded result says where its logs and any checkpoint were uploaded.
     Salvaged(LeaseId, Vec<u8>),
-    /// A task that was suspended may save a checkpoint. [`ShardEvent::Salvaged`] has to follow.
+    /// A task that was suspended is being given time to save a checkpoint. The hub waits for it, so
+    /// [`ShardEvent::Salvaged`] has to follow.
     Saving(LeaseId),
 }
 
@@ -38,8 +39,9 @@ pub trait Host: Send {
     /// nothing for any other lease.
     fn hand_back(&mut self, lease: LeaseId);
 
-    /// Stops a task gracefully, or hands it back if it has not started. Unlike a cancelled task, it keeps its lease and
-    /// delivers a result. A host that does this advertises the feature `preempt`.
+    /// Stops a task gracefully because the hub has preempted it, or hands the task back to the hub if it has not
+    /// started. Unlike a cancelled task, it keeps its lease and delivers a result. A host that implements this
+    /// advertises the feature `preempt`.
     fn preempt(&mut self, _: LeaseId) {}
 
     /// Stops a shard, or drops it if it has not started.
@@ -50,7 +52,8 @@ pub trait Host: Send {
         self.cancel(lease);
     }
 
-    /// Returns whether a stopped task may yet produce [`ShardEvent::Salvaged`].
+    /// Returns whether a cancelled task has yet to report its logs and checkpoint with [`ShardEvent::Salvaged`]. An
+    /// agent that is shutting down waits for that.
     fn is_salvaging(&self) -> bool {
         false
     }
@@ -58,7 +61,7 @@ pub trait Host: Send {
     /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 
-    /// The share of CPUs in use.
+    /// Returns the share of the agent's CPUs that are in use, from 0 to 1000.
     fn load_permille(&self) -> u16;
 
     /// Returns the rate of recent large downloads, in bytes per second.
@@ -69,7 +72,8 @@ pub trait Host: Send {
     /// Returns how far a shard has got, or 0 if it has not started.
     fn progress_permille(&self, lease: LeaseId) -> u16;
 
-    /// Returns the phase of a task that has been under way for long enough to report it.
+    /// Returns a task's current phase, such as fetching or running, for the periodic report to the hub. Returns `None`
+    /// if the task is too recent to be reported.
     fn status(&self, _: LeaseId) -> Option<AttemptStatus> {
         None
     }
@@ -84,12 +88,13 @@ pub trait Host: Send {
         LogPart::empty(request.offset)
     }
 
-    /// Ends the idle workers of a group. The future resolves once they have exited.
+    /// Ends the idle Python worker processes of a group. The future resolves once they have exited.
     fn retire_workers(&self, _: WorkerGroup) -> BoxFuture<'static, ()> {
         Box::pin(async {})
     }
 
-    /// Returns the next cached blobs to ask the hub about, if any are due.
+    /// Returns the next batch of cached blobs to report to the hub, which replies with those that it has deleted.
+    /// Returns `None` if no report is due.
     fn inventory(&self) -> Option<CachedBlobs> {
         None
     }
@@ -100,7 +105,8 @@ pub trait Host: Send {
     /// Called when a session starts, with the resources that the agent has offered in it.
     fn resize(&mut self, _: Resources) {}
 
-    /// Returns whether the machine can take work. While it cannot, the session drains without leaving.
+    /// Returns a channel that says whether the machine can take work. While it cannot, the agent accepts no new shards
+    /// but stays connected.
     fn readiness(&self) -> watch::Receiver<bool> {
         watch::channel(true).1
     }
@@ -108,7 +114,8 @@ pub trait Host: Send {
     /// Called when the agent starts to shut down.
     fn draining(&mut self) {}
 
-    /// Persists the epoch and incarnation of a session that has started.
+    /// Persists the epoch (the number of the agent's session) and the cluster's incarnation, which changes with each
+    /// recovery or restore, from the hub's `Welcome`.
     fn save_session(&mut self, _: &Welcome) {}
 
     /// Called when a session starts, with the current hub addresses.
@@ -117,6 +124,6 @@ pub trait Host: Send {
     /// Called when the hub addresses change.
     fn hubs_changed(&mut self, hubs: &[HubAddress]);
 
-    /// Persists the position and hash of the agent's chain, if they have changed.
+    /// Persists the position and hash of the agent's hash chain of acknowledged results, if they have changed.
     fn save_chain(&mut self, chain: (u64, [u8; 32]));
 }

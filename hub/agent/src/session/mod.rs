@@ -47,7 +47,7 @@ pub enum Order {
     Run,
     /// Finish and deliver all shards, then disconnect.
     Drain,
-    /// Deliver what has ended, then disconnect and abandon the other shards.
+    /// Deliver the results of the shards that have already ended, then disconnect and abandon the other shards.
     Leave,
     Stop,
 }
@@ -100,7 +100,8 @@ impl<H: Host> AgentState<H> {
         }
     }
 
-    /// Returns whether the agent has delivered all that it has to before it exits under this order.
+    /// Returns whether the agent may exit under `order`, because it has delivered all results and logs that the order
+    /// requires.
     pub(crate) fn may_exit(&self, order: Order) -> bool {
         match order {
             Order::Run => false,
@@ -426,7 +427,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             // Reconnect. The hub's `Welcome` then shows whether its hash chain of this agent's results differs from the
             // agent's own.
             HubToAgent::SignatureRejected { position } => {
-                tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature");
+                tracing::warn!(agent = %self.agent.machine.agent(), position, "the hub rejected a signature of this \
+                    agent's results; reconnecting");
                 return Err(End::Closed { code: CloseCode::Rejoin, was_up: true });
             }
             other => return Err(End::Protocol(format!("unexpected {other:?} on the control stream"))),
@@ -518,8 +520,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 salvage::keep(&mut self.agent.machine, lease);
                 if self.agent.machine.handle_cancel(lease) {
                     match reason {
-                        // Unlike `cancel`, `suspend` lets the task save a checkpoint first.
-                        // `Ended` can stand for any reason, including those two.
+                        // Unlike `cancel`, `suspend` lets the task save a checkpoint first. `Ended` does not say why
+                        // the lease ended, so the reason may be `Unfunded` or `Cancelled` too.
                         CancelReason::Revoked(Unfunded | Cancelled) | CancelReason::Ended => {
                             self.agent.host.suspend(lease)
                         }

@@ -9,8 +9,8 @@ use forge_protocol::AgentToHub;
 const REPORT_PERMILLE: u16 = 100;
 
 impl<C: Connection, H: Host> Session<'_, C, H> {
-    /// Sends the periodic messages that are due: checkpoints to wait for, the cached blobs, a changed bandwidth, and
-    /// the load and progress.
+    /// Sends the hub the periodic messages that are due: which suspended tasks are still saving a checkpoint, which
+    /// blobs are cached, the download bandwidth if it has changed, and the load and progress.
     pub(super) async fn send_reports(&mut self) -> Result<(), End> {
         for lease in Vec::from_iter(self.agent.machine.saving()) {
             self.send_control(&AgentToHub::Saving { lease }).await?;

@@ -55,7 +55,9 @@ pub(crate) async fn read_first<C: Connection>(send: C::Sender, recv: C::Receiver
         Ok(Some(HubToAgent::Question { spec, assign })) => StreamResult::Assign { send, reader, spec, assign },
         Ok(Some(HubToAgent::ReadLog(request))) => StreamResult::ReadLog { send, request },
         Ok(Some(HubToAgent::RetireWorkers(group))) => StreamResult::RetireWorkers { send, group },
-        Ok(Some(other)) => StreamResult::Protocol(format!("expected a question or a request, got {other:?}")),
+        Ok(Some(other)) => StreamResult::Protocol(format!(
+            "expected an assignment or a request as the first message of a stream, got {other:?}"
+        )),
         Ok(None) => StreamResult::Ended { lease: None },
         Err(error) => StreamResult::Protocol(error.to_string()),
     }
@@ -73,7 +75,7 @@ pub(crate) async fn read_reply<C: Connection>(
     }
 }
 
-/// Writes `bytes[from..]`, then finishes the stream if `finish` is set.
+/// Writes `bytes[from..]`, then finishes the stream or keeps it open, as `after` says.
 ///
 /// No timeout is needed: the hub has a deadline for each stream, at which it closes it.
 pub(crate) async fn write<C: Connection>(

@@ -13,7 +13,7 @@ pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of failed shards that are logged individually per [`LOG_INTERVAL`].
 const FAILURES_LOGGED_MAX: u32 = 5;
 
-/// An agent's shards since it started.
+/// Counts of an agent's shards: how many have ended in each way since the agent started, and how many are running.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ShardCounts {
     pub completed: u64,

@@ -70,8 +70,8 @@ impl ShardHost {
         self.attempt().is_some_and(Attempt::is_revoked)
     }
 
-    pub(crate) fn is_set_aside(&self) -> bool {
-        self.attempt().is_some_and(|attempt| attempt.build.is_set_aside())
+    pub(crate) fn is_parked(&self) -> bool {
+        self.attempt().is_some_and(|attempt| attempt.build.is_parked())
     }
 
     pub(crate) fn is_task(&self) -> bool {

@@ -1,11 +1,12 @@
-//! Decides whether the results of tasks may wait for others, so that the hub records them in one commit.
+//! Decides whether the agent may briefly delay sending a task's result, so that several results go out together and the
+//! hub records them in one commit.
 
 use crate::session::ShardEvent;
 use forge_protocol::{AttemptOutcome, RunQueue};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The longest time that a result waits.
+/// The longest time that the agent delays a task's result in order to send it together with others.
 pub(super) const TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Returns whether the unsent `events` can wait without delaying a job or leaving a CPU idle.

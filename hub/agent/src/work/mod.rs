@@ -43,7 +43,7 @@ const SHUTTING_DOWN: &str = "the agent was shutting down";
 pub(crate) struct Work {
     registry: Arc<Registry>,
     policy: Arc<SandboxPolicy>,
-    /// The cluster's incarnation when this agent last connected.
+    /// The cluster's incarnation, which changes with each recovery or restore, when this agent last connected.
     pub incarnation: EventIndex,
     pool: Pool,
     /// The kinds that the agent's owner accepts; empty means all.
@@ -63,10 +63,12 @@ pub(crate) struct Work {
     events: VecDeque<ShardEvent>,
     /// The latest time to send `events`, while they wait for further results.
     send_at: Option<Instant>,
-    /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
+    /// New assignments that have to wait until a cancelled shard with the same lease ID has stopped. This happens
+    /// because a recovered cluster may grant the same lease ID again.
     successors: BTreeMap<LeaseId, Assign>,
-    /// The latest tasks that have run in place, newest first, each with the cluster's incarnation at that time. The hub
-    /// sends a lease again if its outcome was lost with a stream.
+    /// The most recent tasks that have run in place (directly in the user's folder), newest first, each with the
+    /// cluster's incarnation at that time. Such a task must not run twice, but the hub sends its lease again if the
+    /// outcome was lost with a stream.
     unrepeatable: VecDeque<(EventIndex, LeaseId)>,
     pub running_file: RunningFile,
     /// Cloned for each compute task.
@@ -146,12 +148,19 @@ impl Work {
             return None;
         }
         if self.unrepeatable.contains(&(self.incarnation, assign.lease)) {
-            return Some(outcome(Err(Stop::failed(FailureCode::Lost, "the agent has run it, but has no result"))));
+            return Some(outcome(Err(Stop::failed(
+                FailureCode::Lost,
+                "the agent has already run this task in place and no longer has its result, so it does not run it \
+                 again",
+            ))));
         }
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
         let executor = if is_accepted { self.registry.find(&assign.kind, assign.adapter_version) } else { None };
         let Some(executor) = executor else {
-            let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
+            let detail = format!(
+                "this agent has no executor for jobs of kind {} version {}",
+                assign.kind, assign.adapter_version
+            );
             return Some(unstarted(Stop::failed(FailureCode::UnknownKind, detail)));
         };
         // The hub matches features, but this agent may have been downgraded since it was given the lease.
@@ -228,7 +237,8 @@ impl Work {
         self.prefetches.remove(&lease);
     }
 
-    /// Updates the blob access of a shard that is still running from an earlier session.
+    /// Gives a shard that is still running from an earlier session the permission to access blobs that came with its
+    /// repeated assignment.
     pub(crate) fn renew(&self, assign: Assign) {
         let blobs = self.running.get(&assign.lease).and_then(|host| host.attempt()?.blobs());
         if let (Some(blobs), Some(access)) = (blobs, assign.blobs) {
@@ -278,10 +288,10 @@ impl Work {
         let Some((arrived, _)) = self.waiting_tasks.get(&lease) else {
             let host = self.running.get(&lease)?;
             let status = host.attempt()?.status(transferred_bytes);
-            if host.is_set_aside() {
+            if host.is_parked() {
                 // Have the task's resources freed while it waits for its software to be built. If the channel is full,
                 // the next periodic call of this function sends the message again.
-                let _ = self.report_sender.try_send(Report::SetAside(lease));
+                let _ = self.report_sender.try_send(Report::Parked(lease));
             }
             return status;
         };
@@ -317,7 +327,7 @@ impl Work {
             if let Some((at, lease)) = next_hand_back
                 && at <= now
             {
-                self.hand_back(lease, "the agent had no free CPU in time");
+                self.hand_back(lease, "the task did not start in time, because the agent had no free CPU");
                 continue;
             }
             // Wait for a report, but wake up for the next hand-back, end of a hold or sending of results.
@@ -340,10 +350,11 @@ impl Work {
             Report::Checkpoint { lease, cells, result } => {
                 return Some(ShardEvent::Checkpoint { lease, cells, result });
             }
-            Report::SetAside(lease) => self.set_aside(lease),
+            Report::Parked(lease) => self.park(lease),
             Report::Uploading(lease) => self.release(lease),
             Report::Ended(lease, result) => {
-                // Only a task's result waits, because the hub sizes the backlog of other shards by their turnaround.
+                // Only a task's result is delayed. For other shards, the hub uses the turnaround time to decide how
+                // many to queue on the agent, and a delay would distort that.
                 if self.send_at.is_none() && self.running.get(&lease).is_some_and(ShardHost::is_task) {
                     self.send_at = Some(Instant::now() + linger::TIME_MAX);
                 }
@@ -355,8 +366,8 @@ impl Work {
 
     /// Frees the resources of a task that waits for its software environment to be built. If the agent is shutting
     /// down, the task is handed back to the hub instead.
-    fn set_aside(&mut self, lease: LeaseId) {
-        if !self.running.get(&lease).is_some_and(|host| host.is_set_aside() && !host.is_cancelled()) {
+    fn park(&mut self, lease: LeaseId) {
+        if !self.running.get(&lease).is_some_and(|host| host.is_parked() && !host.is_cancelled()) {
             return;
         }
         self.queue.begin_build(lease);
@@ -382,7 +393,8 @@ impl Work {
         }
         self.queue.end_build(lease);
         self.release(lease);
-        // However such a task has ended, the hub may never hear of it, and send its lease again.
+        // A task that ran in place must not run again. Remember it, because its outcome may not reach the hub, which
+        // would then send the lease again.
         let unrepeatable = host.attempt().filter(|attempt| attempt.is_unrepeatable());
         if let Some(attempt) = unrepeatable {
             self.unrepeatable.truncate(PRESENTED_MAX);
@@ -415,7 +427,7 @@ impl Work {
                 failed(Stop::failed(FailureCode::NotStartedInTime, SHUTTING_DOWN))
             }
             // The task only waited for its environment to be built, so this is not logged or counted as a failure.
-            Err(stop @ Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => failed(stop),
+            Err(stop @ Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_parked() => failed(stop),
             _ => {
                 let outcome = result.map_or_else(failed, |computed| outcome(Ok(computed)));
                 self.record(lease, &outcome);
@@ -425,11 +437,15 @@ impl Work {
         self.events.push_back(ShardEvent::Ended(lease, outcome));
     }
 
-    /// Gives all waiting shards back to the hub, so that none starts during a shortage.
+    /// Gives all queued shards back to the hub after a shard has failed because the machine ran out of a resource, such
+    /// as memory or disk space, so that they do not fail too. `code` names that resource.
     fn hold_back_waiting(&mut self, code: FailureCode) {
         for lease in Vec::from_iter(self.queue.waiting().map(|assign| assign.lease)) {
             self.withdraw(lease);
-            let held_back = unstarted(Stop::failed(code, "an earlier shard met a shortage on this agent"));
+            let held_back = unstarted(Stop::failed(
+                code,
+                "not started, because the agent ran out of a resource while running an earlier shard",
+            ));
             self.events.push_back(ShardEvent::Ended(lease, held_back));
         }
     }
@@ -448,7 +464,8 @@ impl Work {
         }
     }
 
-    /// Has a task's program stop as it would in a drain, or hands the task back if the program has not started.
+    /// Preempts a task: stops its program gracefully, as when the agent drains, or hands the task back to the hub if
+    /// the program has not started.
     pub(crate) fn preempt(&mut self, lease: LeaseId) {
         self.hand_back(lease, "the hub has preempted the task");
         if let Some(attempt) = self.running.get(&lease).and_then(ShardHost::attempt) {
@@ -471,14 +488,15 @@ impl Work {
         LogPart::empty(offset)
     }
 
-    /// Starts to end the idle workers of one group, or of all. The future resolves once they have exited.
+    /// Starts to end the idle Python worker processes of `group`, or of all groups for `None`. The future resolves once
+    /// they have exited.
     pub(crate) fn retire_workers(&self, group: Option<WorkerGroup>) -> BoxFuture<'static, ()> {
         let registry = self.registry.clone();
         let exited = tokio::task::spawn_blocking(move || registry.retire_workers(group.as_ref()));
         Box::pin(async move { drop(exited.await) })
     }
 
-    /// The share of CPUs in use.
+    /// Returns the share of the agent's CPUs that are in use, from 0 to 1000.
     pub(crate) fn load_permille(&self) -> u16 {
         self.queue.load_permille()
     }
@@ -548,7 +566,8 @@ fn salvage(host: &ShardHost, result: Result<Computed, Stop>) -> Option<TaskResul
     // The hub has been told that a suspended task is saving, so it needs an answer even if nothing was stored.
     let undelivered = Outcome::NotStored(String::new());
     let decoded = match result {
-        // An attachment is stored only with a result that the hub takes.
+        // The hub stores an attachment only with a result that it accepts, so a result that refers to one is of no use
+        // here.
         Ok(Computed { result, attachment }) if host.is_task() && attachment.is_empty() => TaskResult::decode(&result),
         _ => None,
     };
@@ -590,7 +609,10 @@ fn outcome(result: Result<Computed, Stop>) -> AttemptOutcome {
         ),
         Ok(Computed { result, attachment }) => AttemptOutcome::with_attachment(result, attachment),
         Err(Stop::Cancelled) => failed(FailureCode::Cancelled, "the shard was cancelled".into()),
-        Err(Stop::BadPayload) => failed(FailureCode::BadPayload, "this agent cannot decode the payload".into()),
+        Err(Stop::BadPayload) => failed(
+            FailureCode::BadPayload,
+            "this agent cannot decode the shard's payload (its description of the work)".into(),
+        ),
         Err(Stop::Failed { code, detail }) => failed(code, detail),
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 /// Maximum number of compute threads per process: enough for the largest agent.
 const THREADS_MAX: usize = forge_event::limits::CPUS_MAX as usize;
-/// Maximum number of waiting shards that download at a time.
+/// Maximum number of queued shards whose inputs are downloaded at the same time.
 const PREFETCH_THREADS_MAX: usize = 32;
 /// How often a delayed failure report checks for cancellation.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -149,7 +149,10 @@ fn finish(shard: &ReadyShard, result: Vec<u8>) -> Result<Computed, Stop> {
     }
 }
 
-/// Runs a shard. After a shortage, it frees what idle workspaces and workers hold, which the hub knows nothing of.
+/// Runs a shard, and detects whether it failed because the machine ran out of a resource such as memory.
+///
+/// If so, this ends the agent's idle workers and workspaces, which hold resources that the hub does not account for. A
+/// task whose program had not started yet is then tried once more.
 fn run_watched(shard: &ReadyShard, tasks: &Tasks) -> Result<Vec<u8>, Stop> {
     let result = tasks.watch(&shard.host, || run(shard));
     if shortages::code_of(&result).is_none() {
@@ -191,8 +194,11 @@ fn run(shard: &ReadyShard) -> Result<Vec<u8>, Stop> {
         match catch_unwind(AssertUnwindSafe(|| shard.executor.run(&shard.payload, &mut host))) {
             Ok(result) => return result,
             Err(_) if host.attempt().is_some_and(|attempt| attempt.is_unrepeatable()) => break,
-            Err(_) => tracing::error!(lease = %shard.lease, kind = shard.executor.kind(), "an executor panicked"),
+            Err(_) => {
+                tracing::error!(lease = %shard.lease, kind = shard.executor.kind(), "an executor panicked while \
+                    running a shard")
+            }
         }
     }
-    Err(Stop::failed(FailureCode::Panicked, "the executor panicked"))
+    Err(Stop::failed(FailureCode::Panicked, "the agent's code for this kind of job panicked"))
 }

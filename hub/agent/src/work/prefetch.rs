@@ -33,7 +33,8 @@ impl Prefetch {
         let mut blobs = ShardBlobs::new(blobs.clone(), access.clone())
             .of_job(assign.project, lease.job)
             .cancelled_by(cancelled.clone());
-        // A waiting shard's downloads count towards a budget for as long as this value lives.
+        // While `_prefetched` lives, a queued shard's downloads count towards the limit on bytes that are fetched in
+        // advance.
         let _prefetched = if is_waiting { Some(blobs.limit_to_prefetch()) } else { None };
         pool.prefetch(move || {
             // Errors are ignored, because the shard downloads whatever is missing when it runs.

@@ -13,7 +13,7 @@ pub(crate) enum Report {
     },
     /// A task waits for its software environment to be built, and its resources can be freed. This report is repeated
     /// until `Ended` follows.
-    SetAside(LeaseId),
+    Parked(LeaseId),
     /// A task's program has ended, and its thread is uploading its logs and files. `Ended` follows.
     Uploading(LeaseId),
     Ended(LeaseId, Result<Computed, Stop>),
@@ -23,7 +23,8 @@ pub(crate) enum Report {
 #[derive(Debug)]
 pub(crate) struct Computed {
     pub result: Vec<u8>,
-    /// The logs, files and values of a task that has not uploaded them.
+    /// A task's small logs, files and values, which are sent together with `result`. Empty if there are none, or they
+    /// were uploaded separately.
     pub attachment: Vec<u8>,
 }
 

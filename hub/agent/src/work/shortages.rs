@@ -1,4 +1,5 @@
-//! Tells a shard's own failure from a shortage on its machine, for every kind and every phase.
+//! Decides whether a shard failed through its own fault, or because of a *shortage*: its machine ran out of memory,
+//! disk space, processes or file descriptors. This applies to every kind of job and every phase of a shard.
 
 use super::host::ShardHost;
 use crate::attempt::{AgentHost, Attempt, Stream};
@@ -9,14 +10,16 @@ use forge_tasks::command::{Outcome, TaskResult};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How much of the end of stderr is searched.
+/// How many bytes at the end of a failed program's stderr are searched for messages such as "No space left on device".
 const TAIL_BYTES: u64 = 2048;
-/// Up to which attempt a program is believed if it complains of a shortage. It may have hit a limit of its own.
+/// The last attempt in which a program's complaint about a full disk or too many processes can be blamed on the
+/// machine. After that, the task fails, because the program may be hitting a limit of its own.
 const BELIEVED_ATTEMPTS_MAX: AttemptNumber = 16;
 /// The outcomes of a program that got SIGKILL, and of a shell whose child did.
 const KILLED: [Outcome; 2] = [Outcome::Signalled(9), Outcome::Exited(128 + 9)];
 
-/// The failures whose details quote the agent's own system calls. Others can quote what a client has written.
+/// The failure codes whose detail text comes from the agent's own system calls, and so can be trusted to reveal that
+/// the machine has run out of a resource. The details of other failures can contain text that a client has written.
 const OWN_FAILURES: [FailureCode; 5] = [
     FailureCode::AgentDisk,
     FailureCode::BlobUnreachable,
@@ -25,7 +28,8 @@ const OWN_FAILURES: [FailureCode; 5] = [
     FailureCode::ScratchUnwritable,
 ];
 
-/// Counts the tasks of this process.
+/// Counts the tasks that run in this process and the kernel's out-of-memory kills, to judge whether a failed task may
+/// have been the victim of other tasks.
 #[derive(Debug, Default)]
 pub(super) struct Tasks(Mutex<Counts>);
 
@@ -44,7 +48,8 @@ impl Tasks {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a shard. If it fails because of a shortage, the error has that shortage's code.
+    /// Runs a shard. If it fails because the machine has run out of a resource, such as memory or disk space, the error
+    /// has the failure code for that resource.
     pub fn watch(&self, host: &ShardHost, run: impl FnOnce() -> Result<Vec<u8>, Stop>) -> Result<Vec<u8>, Stop> {
         let before = self.with_recent_oom_kills();
         let is_oom_kill = |code| {
@@ -62,7 +67,8 @@ impl Tasks {
         let at_end = self.leave(outcome);
         let was_alone = at_start.running == 1 && at_end.started == at_start.started;
         let may_blame_others = !was_alone && task.lease().attempt <= BELIEVED_ATTEMPTS_MAX;
-        // A program can print anything, and would then run for free and slow down its neighbours.
+        // Do not trust the program's error message alone: a program could print one in order to be rerun for free and
+        // slow down other tasks. So check that the machine really is short of the resource.
         judge(result, Some(task), |code| match code {
             FailureCode::AgentDiskFull => {
                 may_blame_others && task.blobs().is_some_and(|blobs| shortage::is_low_on_disk(blobs.scratch_folder()))
@@ -72,7 +78,8 @@ impl Tasks {
         })
     }
 
-    /// Returns the counts, with the kernel's as of the last second, because reading it takes longer than a short shard.
+    /// Returns the counts, including the kernel's count of out-of-memory kills. That count may be up to a second old,
+    /// because reading it takes longer than running a short shard.
     fn with_recent_oom_kills(&self) -> Counts {
         let mut counts = self.counts();
         if counts.oom_kills_read_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(1)) {
@@ -82,7 +89,8 @@ impl Tasks {
         *counts
     }
 
-    /// Counts a task, unless it might take the file descriptors that the others need in order to deliver their results.
+    /// Counts a task as running, and returns the new counts. Fails if one more task might use up the file descriptors
+    /// that the running tasks need in order to deliver their results.
     fn enter(&self) -> Result<Counts, Stop> {
         let mut counts = self.counts();
         if counts.running >= shortage::tasks_max() {
@@ -104,7 +112,8 @@ impl Tasks {
     }
 }
 
-/// Returns the code of the shortage that has ended a shard, if one has.
+/// Returns a shard's failure code if it says that the machine ran out of a resource, such as memory or disk space, and
+/// otherwise `None`.
 pub(super) fn code_of<T>(result: &Result<T, Stop>) -> Option<FailureCode> {
     match result {
         Err(Stop::Failed { code, .. }) if code.shortage().is_some() => Some(*code),
@@ -112,7 +121,8 @@ pub(super) fn code_of<T>(result: &Result<T, Stop>) -> Option<FailureCode> {
     }
 }
 
-/// Gives one of the agent's own failures the code of the shortage behind it, if there is one.
+/// If one of the agent's own system calls failed because the machine ran out of a resource, such as disk space,
+/// replaces the failure's code with the code for that resource. Other failures are returned unchanged.
 pub(super) fn recode(stop: Stop) -> Stop {
     match stop {
         Stop::Failed { code, detail } if OWN_FAILURES.contains(&code) => {
@@ -122,7 +132,9 @@ pub(super) fn recode(stop: Stop) -> Stop {
     }
 }
 
-/// Replaces a failure with the shortage that has caused it. `confirms` says whether the machine bears a suspicion out.
+/// Checks whether a shard failed because the machine ran out of a resource, and if so returns a failure with the code
+/// for that resource in place of `result`. `confirms` is given a suspected code, and returns whether the state of the
+/// machine supports that suspicion.
 fn judge(
     result: Result<Vec<u8>, Stop>,
     task: Option<&Attempt>,
@@ -152,7 +164,10 @@ fn judge(
     if let Some((message, code)) = shortage::of_output(&output)
         && confirms(code)
     {
-        return Err(Stop::failed(code, format!("the program failed beside other tasks: {message}")));
+        return Err(Stop::failed(
+            code,
+            format!("the program failed while sharing its machine's resources with other tasks: {message}"),
+        ));
     }
     result
 }
@@ -179,7 +194,7 @@ mod tests {
             ("cannot read an output", Errno::MFILE, Some(AgentOutOfFiles)),
             ("cannot create a socket", Errno::NFILE, Some(AgentOutOfFiles)),
             ("cannot create a cgroup", Errno::NOMEM, Some(AgentOutOfMemory)),
-            ("cannot start the confined process", Errno::AGAIN, Some(AgentOutOfProcesses)),
+            ("cannot start the helper process inside the sandbox", Errno::AGAIN, Some(AgentOutOfProcesses)),
             ("cannot create a PID namespace", Errno::NOSPC, Some(AgentOutOfProcesses)),
             ("the input `x (os error 24)`", Errno::PERM, None),
         ] {

@@ -346,7 +346,8 @@ impl LocalCluster {
         self.start_several(count, AgentOptions::honest(cpus)).await
     }
 
-    /// Like [`LocalCluster::start_agents`], with the consent of both sides to run the default project's commands.
+    /// Like [`LocalCluster::start_agents`], but the agents may also run the default project's own programs: each agent
+    /// allows the project, and the project allows each agent's provider.
     ///
     /// # Errors
     /// Fails if an agent does not connect.

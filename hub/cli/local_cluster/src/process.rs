@@ -1,7 +1,7 @@
 //! Child processes that print JSON lines.
 
 use crate::WAIT;
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -55,8 +55,8 @@ impl Process {
         command.envs(program.environment.iter().map(|(name, value)| (name, value))).args(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(file).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("starting {}", program.path.display()))?;
-        let (input, output) =
-            child.stdin.take().zip(child.stdout.take()).ok_or_else(|| anyhow!("stdio is not piped"))?;
+        let pipes = child.stdin.take().zip(child.stdout.take());
+        let (input, output) = pipes.expect("the process was spawned with pipes for its stdin and stdout");
         Ok(Process { child, input, output: BufReader::new(output).lines(), log })
     }
 
@@ -67,8 +67,12 @@ impl Process {
     pub async fn read(&mut self, wait: Duration) -> Result<Value> {
         match tokio::time::timeout(wait, self.output.next_line()).await {
             Ok(Ok(Some(line))) => serde_json::from_str(&line).with_context(|| format!("invalid JSON line `{line}`")),
-            Ok(_) => bail!("process exited: {}", self.stderr().trim()),
-            Err(_) => bail!("process printed nothing for {} s: {}", wait.as_secs(), self.stderr().trim()),
+            Ok(_) => bail!("a process of the local cluster exited unexpectedly; its stderr: {}", self.stderr().trim()),
+            Err(_) => bail!(
+                "a process of the local cluster did not respond within {} s; its stderr: {}",
+                wait.as_secs(),
+                self.stderr().trim()
+            ),
         }
     }
 

@@ -6,7 +6,8 @@ use forge_tasks::command::{Axis, Table};
 use std::io::Read;
 use std::path::Path;
 
-/// Maximum number of values or files that one `--each` lists. Integer ranges and tables are not listed.
+/// Maximum number of values or files that one `--each` may expand to. The limit does not apply to a single range of
+/// integers or to a CSV table, which are not expanded here.
 const VALUES_MAX: usize = 1_000_000;
 /// Maximum size of a table, or of a list on stdin.
 const TEXT_BYTES_MAX: u64 = 256 << 20;
@@ -49,7 +50,7 @@ impl Each {
     }
 }
 
-/// What is wrong, and the fix.
+/// An invalid `--each` value: a message that says what is wrong, and a hint that says how to fix it.
 type Invalid = (String, String);
 
 /// Parses what follows `NAME=`: a file pattern, `-` for stdin, a range, or a list of values and ranges.
@@ -122,7 +123,8 @@ fn split(text: &str) -> Vec<String> {
     text.replace("\\,", "\0").split(',').map(|item| item.replace('\0', ",")).collect()
 }
 
-/// `FROM..TO[..STEP]` in units of its last decimal place, so that `0..0.3..0.1` ends at exactly 0.3.
+/// A numeric range, `FROM..TO[..STEP]`. Its numbers are stored as integers, scaled by 10 to the power of `decimals`, so
+/// that `0..0.3..0.1` has no rounding errors and ends at exactly 0.3.
 struct Range {
     from: i64,
     to: i64,
@@ -234,9 +236,13 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     }
     match (paths.is_empty(), has_skipped_folders) {
         (false, _) => Ok(paths),
-        (true, _) if has_left_out => Err("every match is private or listed in a `.forgeignore`".into()),
+        (true, _) if has_left_out => {
+            Err("every matching file is left out, because it is private (such as credentials) or listed in a \
+                `.forgeignore`"
+                .into())
+        }
         (true, true) => Err(format!("only folders match; to select them, write `@{pattern}/`")),
-        (true, false) => Err("no such file, and no file matches".into()),
+        (true, false) => Err("no such file, and no file matches it as a pattern".into()),
     }
 }
 

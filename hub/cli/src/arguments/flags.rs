@@ -14,7 +14,8 @@ use forge_tasks::command::{ClientPaths, TaskOptions};
 use serde_json::{Value, json};
 use std::marker::PhantomData;
 
-/// The fields that commands set themselves, because they need the hub or do not apply to every command.
+/// The request fields for which no flag is generated. Each command sets them itself, because their values need a
+/// request to the hub or they do not apply to every command.
 const WITHOUT_FLAG: [&str; 11] = [
     "kind",
     "in_place",
@@ -28,7 +29,7 @@ const WITHOUT_FLAG: [&str; 11] = [
     "shard_cells",
     "expect_plan",
 ];
-/// The rare fields, which `forge run` sets with `--set`.
+/// The rarely used request fields. `forge run` has no flags for them, and takes them as `--set FIELD=VALUE`.
 pub const SETTINGS: [&str; 11] = [
     "agent_retries",
     "assume_unchanged",
@@ -43,7 +44,8 @@ pub const SETTINGS: [&str; 11] = [
     "unnumbered",
 ];
 const VERIFY_MODES: &str = "none, standard, redundant:PERCENT, critical or quorum:PROVIDERS";
-/// Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
+/// Minimum value of `--memory`, `--max-memory` and `--disk`. A smaller value almost certainly means that the unit was
+/// forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
 /// One flag for each field of the request `R`, including those of nested objects, and optionally the [`SETTINGS`].
@@ -84,7 +86,8 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
     fields.iter().filter_map(flag).collect()
 }
 
-/// Like [`show`], for `forge run`.
+/// Like [`show`], but formats the fields as arguments of `forge run`, which takes the rarely used ones as `--set
+/// FIELD=VALUE`.
 pub fn show_for_run(fields: Vec<Field>, object: &Value) -> Vec<String> {
     let (settings, mut others): (Vec<_>, Vec<_>) = fields.into_iter().partition(|field| SETTINGS.contains(&field.name));
     others.retain(|field| field.name != "wheels");
@@ -231,7 +234,8 @@ impl<R: Request, const HAS_SETTINGS: bool> Flags<R, HAS_SETTINGS> {
         flags(R::describe(), None).into_iter().filter(|flag| HAS_SETTINGS || !SETTINGS.contains(&flag.field.name))
     }
 
-    /// Returns the given fields, together with those of the `settings` that belong to this request.
+    /// Returns a JSON object with the fields that were given as flags, together with the `--set` values in `settings`
+    /// that are fields of the request `R`.
     pub fn with_settings(&self, settings: &[Setting]) -> Value {
         let mut given = self.given.clone();
         for flag in flags(R::describe(), None) {
@@ -256,7 +260,9 @@ impl Setting {
         let (field, value) = text.split_once('=').unwrap_or((text, ""));
         let mut described = flags(TaskOptions::describe(), None).into_iter().chain(flags(JobRequest::describe(), None));
         let value = match field {
-            _ if !SETTINGS.contains(&field) => return Err(format!("the fields are {}", SETTINGS.join(", ")).into()),
+            _ if !SETTINGS.contains(&field) => {
+                return Err(format!("unknown field; the fields are {}", SETTINGS.join(", ")).into());
+            }
             _ if let Some(flag) = described.find(|flag| flag.field.name == field) => flag.parse(value)?,
             "client" => json!(serde_json::from_str::<ClientPaths>(value)?),
             "optional_outputs" => value.into(),
@@ -267,7 +273,8 @@ impl Setting {
     }
 }
 
-/// Returns what `forge run` has in place of a flag of release 0.2.
+/// Returns the argument of `forge run` that replaces `flag`, if that is a flag of release 0.2 which has been removed.
+/// It is shown as a hint in the usage error.
 pub fn replacement(flag: &str) -> Option<String> {
     let field = SETTINGS.into_iter().find(|field| flag.strip_prefix("--") == Some(&name(field)));
     match field {

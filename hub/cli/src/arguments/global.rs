@@ -14,7 +14,7 @@ pub struct Global {
     #[arg(short = 'o', long, global = true, value_enum, default_value_t, help_heading = GLOBAL)]
     #[arg(value_name = "FORMAT", hide_possible_values = true)]
     pub format: Format,
-    /// Saved context to use
+    /// Context (saved hub URL and credentials) to use; see `forge context list`
     #[arg(long, global = true, env = "FORGE_CONTEXT", help_heading = GLOBAL)]
     pub context: Option<String>,
     /// Comma-separated node URLs (overrides the context)

@@ -1,4 +1,5 @@
-//! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
+//! Decides which files are not uploaded when an input is a folder or a wildcard pattern. The Python client has the same
+//! rule in `_private.py`.
 
 use forge_api::private::{IGNORE_FILE, holds_credentials, is_version_control, suggests_secret};
 use forge_tasks::command::check_path;
@@ -8,8 +9,9 @@ use rustix::fs::{Access, access};
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
-/// What to do about files whose names suggest a secret.
-pub const NAME_OR_IGNORE: &str = "list each in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it";
+/// The hint that is shown when an input contains files whose names suggest that they hold a secret.
+pub const NAME_OR_IGNORE: &str =
+    "list each such file in a `.forgeignore`: as `NAME` to leave it out, or as `!NAME` to send it";
 /// The folder to which the data files of git-annex and DataLad link.
 const ANNEX: &str = "/.git/annex/objects/";
 
@@ -47,7 +49,8 @@ pub struct InputFilter {
 }
 
 impl InputFilter {
-    /// Returns why an entry is left out of the folder `root`, which the user has named.
+    /// Returns why the file or folder at `path` must not be uploaded with `root`, the input folder that the user has
+    /// named. Returns `None` if it may be uploaded.
     pub fn check(&mut self, path: &Path, root: &Path) -> Result<Option<Reason>, String> {
         let own_reason = self.check_name(&absolute(path))?;
         let is_linked = path.ancestors().take_while(|step| !root.starts_with(step)).any(Path::is_symlink);
@@ -91,7 +94,8 @@ impl InputFilter {
         Ok(reasons.into_iter().min())
     }
 
-    /// Returns why an absolute path is left out. A `.forgeignore` above it overrides all but a well-known name.
+    /// Returns why an absolute path must not be uploaded, or `None` if it may be. Well-known credentials and version
+    /// control folders are always left out. For any other path, a matching rule in a `.forgeignore` above it decides.
     fn check_name(&mut self, path: &Path) -> Result<Option<Reason>, String> {
         if let Some(reason) = well_known(path) {
             return Ok(Some(reason));
@@ -106,7 +110,8 @@ impl InputFilter {
         Ok(if suggests_secret(&name) { Some(Reason::Suspicious) } else { None })
     }
 
-    /// Returns what the `.forgeignore` files say about an absolute path, if any of their rules matches it.
+    /// Returns `Some(true)` if the `.forgeignore` files exclude an absolute path, `Some(false)` if they include it with
+    /// a `!` rule, and `None` if no rule matches it.
     fn is_ignored(&mut self, path: &Path) -> Result<Option<bool>, String> {
         let is_folder = path.is_dir();
         // As in Git, the ignore file that is closest to the path takes precedence, and within one file the last
@@ -128,7 +133,8 @@ impl InputFilter {
     }
 }
 
-/// Returns whether a task can have an entry: it has a valid name, and is a file, a readable folder or `stays_link`.
+/// Returns whether a directory entry can be sent to a task. Its name must be valid, and it must be a file, a readable
+/// folder, or a symbolic link that is sent as a link (`stays_link`).
 pub fn is_supported_entry(path: &Path, stays_link: bool) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let is_folder = || path.is_dir() && !is_circular(path) && is_readable(path);
@@ -164,7 +170,8 @@ fn well_known(path: &Path) -> Option<Reason> {
     if holds_credentials(path, path.is_dir()) { Some(Reason::Credentials) } else { None }
 }
 
-/// Makes a path absolute and resolves each `..`. Other links stay, so that a `.forgeignore` above one applies below it.
+/// Makes a path absolute and resolves each `..`. Symbolic links are otherwise not resolved, so that a `.forgeignore` in
+/// a folder that contains a link also applies to the files behind that link.
 pub fn absolute(path: &Path) -> PathBuf {
     let mut absolute = std::env::current_dir().unwrap_or_default();
     for component in path.components().filter(|component| *component != Component::CurDir) {
@@ -187,7 +194,7 @@ fn read_rules(file: &Path) -> anyhow::Result<Gitignore> {
     for line in std::fs::read_to_string(file)?.trim_start_matches('\u{feff}').lines() {
         let line = if line.ends_with(r"\ ") { line } else { line.trim_end() };
         anyhow::ensure!(line.starts_with('#') || is_supported(line), "invalid pattern `{line}`");
-        // In Git, `./data` matches nothing. Here, that would upload what the user meant to keep.
+        // In Git, `./data` matches nothing. Here, that would upload files that the user meant to exclude.
         let line =
             if line.starts_with("./") || line.starts_with("!./") { line.replacen("./", "/", 1) } else { line.into() };
         // Unlike Git, the library expands braces unless they are escaped.
@@ -197,8 +204,9 @@ fn read_rules(file: &Path) -> anyhow::Result<Gitignore> {
     Ok(rules.build()?)
 }
 
-/// Returns whether a pattern has no redundant `/` or `.`, and only closed sets of ASCII characters. The library would
-/// accept others, but would not match what the user meant to keep.
+/// Returns whether a `.forgeignore` pattern is supported: it has no redundant `/` or `.`, and each `[…]` is closed and
+/// has only ASCII characters. The `ignore` crate would accept other patterns, but they would not match the files that
+/// the user meant to exclude.
 fn is_supported(pattern: &str) -> bool {
     let is_redundant = pattern.contains("//") || pattern.split('/').skip(1).any(|name| name == ".");
     let is_ascii_set = |rest: &str| rest.split_once(']').is_some_and(|(set, _)| set.is_ascii());

@@ -91,7 +91,7 @@ fn expand_bitrates(name: &str, value: &mut Value) {
     }
 }
 
-/// Returns the variant that a spec selects.
+/// Returns the variant of a kind, such as the `heston` model of `monte_carlo`, that a spec selects, if any.
 pub fn variant<'k>(kind: &'k Kind, spec: &Value) -> Option<&'k Variant> {
     kind.variants.iter().find(|variant| spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value))
 }
@@ -122,7 +122,8 @@ pub fn pairs(kind: &str, spec: &Map<String, Value>) -> Vec<String> {
     pairs_of(kind, &shown, &whole)
 }
 
-/// Formats the fields of `shown` that differ from their declared defaults. `spec` selects the variants.
+/// Formats the fields of `shown` that differ from their declared defaults as `key=value` pairs. `spec` is the complete
+/// spec, which says which variant of the kind, such as which model, the fields belong to.
 fn pairs_of(kind: &str, shown: &Value, spec: &Value) -> Vec<String> {
     let mut pairs = Vec::new();
     if let (Some(kind), Value::Object(shown)) = (describe(kind), shown) {

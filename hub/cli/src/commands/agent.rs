@@ -75,12 +75,12 @@ pub struct Options {
     /// Data directory, which keeps the agent's identity and caches [default: under ~/.local/state/forge/agents]
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Be a new agent, in a temporary directory [default in a batch allocation]
+    /// Run as a new agent whose data directory is deleted on exit [default in a batch job, e.g. under Slurm]
     #[arg(long, conflicts_with = "data")]
     pub ephemeral: bool,
     #[command(flatten)]
     pub lifecycle: agent::Lifecycle,
-    /// Address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
+    /// Hub address to try first: the URL of a reverse proxy, or the value that `forge backup restore` prints
     #[arg(long, env = "FORGE_AGENT_HUB", value_name = "ADDRESS", conflicts_with = "lie")]
     hub: Option<forge_agent::PreferredHub>,
     /// Host name to report [default: this machine's]
@@ -95,7 +95,7 @@ pub struct Options {
     /// Memory to offer, e.g. 16GiB [default: that of the machine, the cgroup or the Slurm job]
     #[arg(long, value_name = "SIZE")]
     memory: Option<bytesize::ByteSize>,
-    /// Disk space for what tasks write, e.g. 100GiB; caches come on top [default: 80% of the free space]
+    /// Disk space for the files that tasks write, e.g. 100GiB, not counting caches [default: 80% of the free space]
     #[arg(long, value_name = "SIZE")]
     disk: Option<bytesize::ByteSize>,
     /// Accept only jobs of this kind (repeatable) [default: all]
@@ -103,13 +103,13 @@ pub struct Options {
     kinds: Vec<String>,
     #[command(flatten)]
     pub commands: agent::Commands,
-    /// Region to advertise, e.g. eu
+    /// Region of this machine, e.g. eu; jobs can require it with `--region`
     #[arg(long)]
     region: Option<String>,
     /// GPUs to offer, as MODEL:COUNT:MEMORY (e.g. a100:4:80GiB) or `none` (default: detected)
     #[arg(long, value_parser = gpus)]
     gpu: Option<String>,
-    /// Advertise installed software, e.g. ffmpeg-5.1 (repeatable)
+    /// Tag for installed software that jobs can require, e.g. ffmpeg-5.1 (repeatable)
     #[arg(long)]
     software: Vec<String>,
     /// Return plausible but wrong results; used by `forge demo` to exercise verification
@@ -184,7 +184,10 @@ fn run_agent(global: &Global, options: Options) -> CommandResult {
     allow_open_files();
     let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
     if let Some(time_left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
-        tracing::info!(seconds_left = time_left.as_secs(), "this allocation has a time limit");
+        tracing::info!(
+            seconds_left = time_left.as_secs(),
+            "the batch allocation that this agent runs in has a time limit"
+        );
         lifecycle.time_limit = Some(lifecycle.time_limit.map_or(time_left, |limit| limit.min(time_left)));
     }
     let runtime = Runtime::new().map_err(anyhow::Error::from)?;
@@ -219,7 +222,8 @@ fn run_agent(global: &Global, options: Options) -> CommandResult {
     outcome.map(|()| 0)
 }
 
-/// Makes the user of the current context an agent's owner, and returns their session.
+/// Makes the user of the current context the agent's owner, whose jobs the agent may run in place, and returns that
+/// user's session with the hub.
 async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&Token>) -> Result<Session, Failure> {
     const FIX: &str = "`--in-place` needs your own context for the agent's hub; see `forge context list`";
     let (_, context) = contexts::resolve(global).map_err(|failure| failure.with_fix(FIX))?;
@@ -229,7 +233,8 @@ async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&To
     let hub: Version = session.client.json(Request::get("/version")).await?;
     let cluster = Stored::load(&config.data).map(|stored| stored.cluster).ok().or(token.map(|token| token.cluster));
     if cluster.map(|cluster| cluster.hex()) != Some(hub.cluster) {
-        return Err(Failure::usage("the current context is for another hub than the agent's").with_fix(FIX));
+        return Err(Failure::usage("the current context is for another hub than the one that this agent connects to")
+            .with_fix(FIX));
     }
     session.warn_of_other_keys().await;
     config.commands.projects.push(CommandConsent::owner_entry(user));
@@ -237,7 +242,8 @@ async fn name_owner(global: &Global, config: &mut AgentConfig, token: Option<&To
     Ok(session)
 }
 
-/// Announces each identity under which the agent connects, once its owner has claimed it.
+/// Prints the agent's ID each time that it connects under a new one. If the agent has an `owner`, that user is first
+/// registered with the hub as its owner.
 async fn announce_each(mut identities: watch::Receiver<AgentId>, owner: Option<Session>) -> Result<(), Failure> {
     while identities.changed().await.is_ok() {
         let id = *identities.borrow_and_update();
@@ -295,7 +301,7 @@ fn run_failure(error: RunError, data: &DataDir) -> Failure {
     match error {
         RunError::Enrol(error) => enrol_failure(error),
         RunError::Stopped(Stopped::Unknown) => Failure::new(AUTH, "agent_unknown", detail)
-            .with_fix("run it with --token or --token-file to enrol it again"),
+            .with_fix("run the agent with --token or --token-file to enrol it again"),
         RunError::Stopped(Stopped::Removed(_)) if data.is_ephemeral() => Failure::new(AUTH, "agent_removed", detail),
         RunError::Stopped(Stopped::Removed(_)) => Failure::new(AUTH, "agent_removed", detail)
             .with_fix(format!("to join as a new agent, delete {} and use a valid token", data.key_file().display())),

@@ -29,7 +29,7 @@ pub enum Verb {
         /// Only agents that are at least 2× slower than is typical for their CPU class
         #[arg(long)]
         slow: bool,
-        /// Only agents whose earnings wait for an operator's decision
+        /// Only agents whose earnings are under review, waiting for an operator to run `forge agent settle`
         #[arg(long)]
         under_review: bool,
         /// Only agents that enrolled with this token
@@ -39,7 +39,7 @@ pub enum Verb {
         #[arg(long, default_value_t = LIST_MAX)]
         limit: usize,
     },
-    /// Show an agent; for this machine's own, also its earnings and why it is idle
+    /// Show an agent; for the agent on this machine, also show its earnings and why it is idle
     Show {
         /// Agent ID, host name, or `last` [default: the agent on this machine, which needs no API key]
         id: Option<String>,
@@ -47,7 +47,7 @@ pub enum Verb {
         #[arg(long, value_name = "DIR", conflicts_with = "id")]
         data: Option<PathBuf>,
     },
-    /// Stop assigning new shards to an agent, even if it restarts, or lift such a drain
+    /// Stop assigning new shards to an agent, even if it restarts; `--disable` undoes this
     Drain {
         /// Agent ID, host name, or `last`
         id: String,
@@ -66,15 +66,21 @@ pub enum Verb {
         #[arg(long)]
         disable: bool,
     },
-    /// Let an outvoted agent have a project's unchecked work again
+    /// Lift the restriction on an agent whose results other machines have contradicted
+    ///
+    /// An agent is outvoted when other machines agree on a different result for one of its tasks. It may then be
+    /// restricted to that project's verified jobs. This command lets it run the project's other jobs again.
     Clear {
         /// Agent ID, host name, or `last`
         id: String,
-        /// ID or name of the project in which it was outvoted
+        /// ID or name of the project in which the agent is restricted
         #[arg(value_name = "PROJECT")]
         outvoted_in: String,
     },
-    /// Give up an agent for good, so that its key stops working; its provider keeps what it has earned
+    /// Permanently retire an agent that is no longer needed
+    ///
+    /// The agent is disconnected, and its key stops working. Its results stay valid, and its provider keeps what it has
+    /// earned.
     Retire {
         /// Agent ID, host name, or `last`
         id: String,
@@ -83,21 +89,27 @@ pub enum Verb {
     Remove {
         #[command(flatten)]
         arguments: TrustLevelArguments,
-        /// Also mark its results in all projects and forfeit its held earnings, even if it was removed before
+        /// Also mark its results in all projects as untrustworthy, and forfeit its held earnings
+        ///
+        /// Held earnings are those that are not payable yet. This also works for an agent that has already been
+        /// removed.
         #[arg(long)]
         dishonest: bool,
-        /// Return those earnings, and the hub's share, to the projects that paid them
+        /// Return the forfeited earnings, and the hub's share of the charges, to the projects that paid them
         #[arg(long, requires = "dishonest")]
         refund: bool,
     },
     /// Release or refund an agent's earnings that are under review
+    ///
+    /// An agent's earnings from a project can come under review when it reports far more time for a task than other
+    /// agents needed. They are not paid out until an operator decides how much the project gets back.
     Settle {
         /// Agent ID, host name, or `last`
         id: String,
-        /// ID or name of the project that paid them
+        /// ID or name of the project that paid the earnings
         #[arg(value_name = "PROJECT")]
         payer: String,
-        /// Credits that the project gets back, or 0; the rest is released
+        /// Credits to refund to the project, or 0; the agent's provider keeps the rest
         #[arg(long = "refund-credits", value_name = "CREDITS")]
         refund: String,
     },
@@ -194,7 +206,7 @@ const FAILURE_COLUMNS: &[Column<FailedAttempt>] = &[
     field!("ERROR", attempt.detail),
 ];
 
-/// What this machine's own agent shows in addition to [`DETAILS`].
+/// The rows that `forge agent show` prints in addition to [`DETAILS`] for the agent on this machine.
 const STATUS: &[Column<AgentStatus>] = &[
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
     column("suggestions", |status| join(&status.explanation, "", crate::jobs::explain::suggestions)),
@@ -213,7 +225,8 @@ const STATUS: &[Column<AgentStatus>] = &[
     column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result, or refunded)")),
 ];
 
-/// Prints this machine's own agent. Formats for scripts have its earnings and explanation only in JSON.
+/// Prints the status of the agent on this machine. Its earnings, and the explanation of what it is doing, appear in
+/// tables and JSON, but not in the `csv` and `id` formats.
 pub fn print_status(format: Format, status: &Body<AgentStatus>) {
     match format {
         Format::Json | Format::Ndjson => output::json(status),
@@ -243,7 +256,8 @@ fn trust_level(agent: &Agent) -> String {
     format!("{}{}", agent.trust_level, if agent.anchor { ", anchor" } else { "" })
 }
 
-/// Formats a reservation for a table.
+/// Formats how much of one of an agent's resources is reserved, as a table cell. The cell shows a placeholder if the
+/// agent does not have that resource.
 fn cell(reserved: Reserved) -> String {
     if reserved.share().is_some() { reserved.to_string() } else { NONE.into() }
 }
@@ -343,7 +357,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 .await?;
             output::hint(
                 session.global.format,
-                "its earnings are kept; `forge ledger earnings` says when they become payable",
+                "the agent's earnings are kept; `forge ledger earnings` says when they become payable",
             );
             Ok(code)
         }

@@ -29,16 +29,16 @@ pub enum TopLevel {
     /// Start machines on demand with Slurm, Kubernetes or SSH
     #[command(subcommand)]
     Pool(super::pool::Verb),
-    /// Check this machine and its way to the hub, and say how to fix what is wrong
+    /// Check this machine and its connection to the hub, and suggest fixes for any problems
     #[command(after_help = super::doctor::HELP)]
     Doctor(super::doctor::Options),
-    /// Stop and remove the user service of a hub, agent or pool
+    /// Stop and remove the systemd user service of a hub, agent or pool
     Uninstall(super::service::Uninstall),
     /// Invite a colleague, agents or a node to the hub
     Invite(super::invite::Invite),
     /// Accept an invitation, and use its hub from now on
     Join {
-        /// From `forge invite NAME`
+        /// The invitation that `forge invite NAME` printed
         #[arg(env = "FORGE_INVITATION", hide_env_values = true)]
         invitation: String,
     },
@@ -46,12 +46,12 @@ pub enum TopLevel {
     Run(run::RunOptions),
     /// Submit a Slurm batch script, as `sbatch` does
     Sbatch(run::Sbatch),
-    /// Pin container images and conda packages
+    /// Pin container images and conda packages to exact versions
     #[command(subcommand)]
     Software(crate::software::Verb),
     /// Run a built-in kind of job: Monte Carlo, BLAS, video, climate PCA or storm losses
     Submit(job::Submit),
-    /// List jobs, newest first, with one row for each group
+    /// List jobs, newest first; a group of jobs is shown as one row
     Jobs(job::List),
     /// Show what a job's tasks have printed, or the errors of its failed attempts
     Logs(job::logs::Logs),

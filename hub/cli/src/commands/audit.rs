@@ -59,10 +59,12 @@ pub enum Verb {
         /// Destination path, or `-` for stdout
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// First event index (default: the first that has not been pruned, with a snapshot to verify from)
+        /// First event index [default: the oldest event that has not been pruned]
+        ///
+        /// Without this option, the export also begins with the snapshot that is needed to verify it.
         #[arg(long, value_name = "INDEX")]
         from_event: Option<u64>,
-        /// Last event index, rounded down to the end of a batch
+        /// Last event index, rounded down to the end of a batch (the events that were committed together)
         #[arg(long, value_name = "INDEX")]
         to_event: Option<u64>,
     },
@@ -82,23 +84,26 @@ pub enum Verb {
         /// Exports from `forge audit export` or `forge audit prune`, each continuing the previous one
         #[arg(value_name = "FILE", required = true)]
         files: Vec<PathBuf>,
-        /// Fail unless the log contains this head: a batch hash from `forge audit events INDEX`, or an earlier check
+        /// Fail unless the log contains this hash, which you have noted earlier
+        ///
+        /// This detects a log that was cut short or rewritten. Use a batch hash from `forge audit events INDEX`, or the
+        /// head that an earlier `forge audit verify` printed.
         #[arg(long, value_name = "DIGEST", value_parser = head)]
         head: Option<Digest>,
-        /// Fail unless this receipt is genuine, and the log contains the history that it states
+        /// Fail unless this receipt from `forge job receipt` is genuine, and the log matches it
         #[arg(long, value_name = "FILE", conflicts_with_all = ["head", "to_event"])]
         receipt: Option<PathBuf>,
-        /// Also show the job results and balances that replaying the log arrives at
+        /// Also show the job results and credit balances that follow from replaying the log
         #[arg(long)]
         results: bool,
-        /// Stop after the batch that contains this event
+        /// Stop after the batch (the events that were committed together) that contains this event
         #[arg(long, value_name = "INDEX", conflicts_with = "head")]
         to_event: Option<u64>,
-        /// Write the verified events to this file, as one line of JSON each, unless the log has a fault
+        /// Write the verified events to this file, as one line of JSON each, if verification succeeds
         #[arg(long, value_name = "FILE")]
         write_json: Option<PathBuf>,
     },
-    /// Check a receipt offline, and compare it with saved files
+    /// Check a signed receipt offline, and compare it with a job's saved files
     Receipt(super::receipt::Check),
     /// Serve an export as a read-only hub, with the dashboard and the REST API
     #[command(

@@ -45,7 +45,7 @@ Examples:
         /// Directory of backups; created if necessary
         #[arg(value_name = "DIR")]
         dir: PathBuf,
-        /// Once the backup is complete, delete all but this many [default: keep all]
+        /// Once the backup is complete, delete all but this many of the newest backups [default: keep all]
         #[arg(long, value_name = "N")]
         keep: Option<NonZeroUsize>,
         /// Back up a single node's copy, which works without a leader
@@ -55,10 +55,10 @@ Examples:
     /// Check offline that a backup is intact and can be restored
     #[command(after_help = "Examples:\n  forge backup verify backups")]
     Verify {
-        /// A backup, or a directory of backups for its newest
+        /// Path to a backup, or to a directory of backups to use the newest one
         backup: PathBuf,
     },
-    /// Create the first node of a new incarnation of the cluster from a backup
+    /// Restore the cluster from a backup, by creating its first node
     #[command(after_help = "\
 Everything that happened after the backup is lost. Stop the old nodes first, unless this is only a
 drill. Retention periods start again, so no job or upload expires until a full period after
@@ -69,12 +69,12 @@ Examples:
   forge hub start --data DIR
   forge agent run --data AGENT_DIR --hub hub4.example.org:7401    on each agent, for a new address")]
     Restore {
-        /// A backup, or a directory of backups for its newest
+        /// Path to a backup, or to a directory of backups to use the newest one
         backup: PathBuf,
         /// Data directory of the new node
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
-        /// Leave out blobs and archive segments that are missing or corrupt, instead of failing
+        /// Leave out blobs and segments of the archived log that are missing or corrupt, instead of failing
         #[arg(long)]
         allow_incomplete: bool,
         #[command(flatten)]
@@ -130,7 +130,8 @@ fn report(
     Ok(())
 }
 
-/// The objects downloaded so far.
+/// The number and total size of the objects (blobs and segments of the archived log) that a backup has downloaded so
+/// far.
 #[derive(Default)]
 struct Downloads {
     count: u64,
@@ -200,8 +201,11 @@ async fn take(
         }
         gone_before = gone;
     }
-    let detail = format!("{ROUNDS_MAX} times in a row, files were deleted before they could be downloaded");
-    Err(Failure::new(UNAVAILABLE, "backup_failed", detail).with_fix("repeat this command; it keeps what it has"))
+    let detail = format!(
+        "the backup failed {ROUNDS_MAX} times in a row, because files were deleted before they could be downloaded"
+    );
+    Err(Failure::new(UNAVAILABLE, "backup_failed", detail)
+        .with_fix("repeat this command; it keeps the files that it has already downloaded"))
 }
 
 /// Downloads the objects that are missing or `corrupt`. Returns those that the cluster no longer has.
@@ -268,7 +272,7 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
     init_logging("warn", global.verbose);
     let backup = Backup::open(path)?;
     let restored = block(restore::restore(&backup, data, settings, allow_incomplete))?;
-    let fix = "restore another backup, or pass --allow-incomplete to go on without them";
+    let fix = "restore another backup, or pass --allow-incomplete to go on without the missing or corrupt files";
     let restored = restored.map_err(|error| restore_failure(error, fix))?;
     let removed: Vec<String> = restored.removed.iter().map(ToString::to_string).collect();
     let hub = format!("{}/{}", restored.hub.address, hex(&restored.hub.public_key));
@@ -280,7 +284,10 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
         ("restored as", format!("{} in {}; anything after the backup is lost", restored.node, data.display())),
         ("removed", output::text(&removed)),
         ("next event", restored.incarnation.to_string()),
-        ("retention", "any periods start again now, so nothing expires until a full period has passed".into()),
+        (
+            "retention",
+            "any retention periods start again now, so nothing expires until a full period has passed".into(),
+        ),
     ];
     if restored.objects_missing > 0 {
         lines.push(("missing objects", restored.objects_missing.to_string()));

@@ -39,10 +39,10 @@ pub enum Verb {
         /// Show which jobs take the most space instead, up to 100 of them
         #[arg(long, conflicts_with_all = ["job", "unused", "all"])]
         by_job: bool,
-        /// Only blobs that this job holds
+        /// Only the blobs that this job uses as inputs or has produced
         #[arg(long)]
         job: Option<String>,
-        /// Only uploads that no job holds, which can be deleted
+        /// Only uploads that no job uses, which can be deleted
         #[arg(long, conflicts_with = "job")]
         unused: bool,
         /// Maximum number of rows to show

@@ -13,7 +13,7 @@ use forge_client::{Body, path};
 use forge_event::Timestamp;
 
 const DAY_MS: u64 = 86_400_000;
-/// How many held amounts are shown below a provider's earnings.
+/// Maximum number of held amounts (earnings that are not payable yet) that are shown below a provider's earnings.
 const HELD_ROWS_MAX: usize = 50;
 
 #[derive(Args)]
@@ -40,7 +40,7 @@ impl Period {
   forge ledger spending --by user --since 2026-12-01 --until 2027-01-01
   forge ledger spending --by job -o csv > jobs.csv")]
 pub struct Spending {
-    /// What each row stands for
+    /// Show one row for each day, user or job
     #[arg(long, value_enum, default_value = "day")]
     by: Grouping,
     #[command(flatten)]
@@ -62,7 +62,7 @@ enum Grouping {
 pub struct Earnings {
     /// Provider ID or name; a provider key can omit it
     provider: Option<String>,
-    /// List only what is held now, and when it becomes payable
+    /// List only the earnings that are still held back, and when they become payable
     #[arg(long, conflicts_with_all = ["since", "until"])]
     held: bool,
     #[command(flatten)]
@@ -132,7 +132,7 @@ async fn spending_by_job(session: &Session, period: &Period) -> CommandResult {
     let page = session.client.list::<Job>(&path("/v1/jobs", &query), usize::MAX).await?;
     output::list(format, &page, &page.data, JOBS);
     print_total(format, page.data.iter().map(|job| &job.credits.spent));
-    output::hint(format, "refunds and deleted jobs count only by day and by user");
+    output::hint(format, "this list leaves out refunds and deleted jobs; `--by day` and `--by user` include them");
     Ok(0)
 }
 

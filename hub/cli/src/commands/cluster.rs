@@ -28,8 +28,8 @@ const REPLACEMENT_TTL: &str = "1h";
 pub const HELP: &str = "\
 Common tasks:
   Add a node       forge invite --node                  prints what to run on the new machine
-                   It votes once it has the log and all files. Two nodes need each other,
-                   and three tolerate a failure.
+                   A new node votes once it has copied the log and all files.
+                   Two nodes need each other to accept writes, and three tolerate a failure.
   Remove a node    forge cluster remove NODE            it hands over its files and shuts down
   Replace a node   forge cluster remove --replace NODE  also prints a join token
   Move leadership  forge cluster set --leader NODE      a leader also does this when it shuts down
@@ -69,12 +69,15 @@ pub enum Verb {
         replace: bool,
     },
     /// Switch all nodes to a newly installed release that has the next cluster format
+    ///
+    /// The cluster format is the version of the data that the nodes share; `forge --version` shows it. A release with a
+    /// new format cannot be installed one node at a time.
     #[command(after_help = cluster_upgrade::HELP)]
     Upgrade {
         /// Show the outcome of the checks, and change nothing
         #[arg(long)]
         dry_run: bool,
-        /// Pause writes until you replace the nodes with this program's release, as for containers
+        /// For nodes in containers: pause writes until you have replaced all nodes with this program's release
         #[arg(long)]
         prepare: bool,
     },
@@ -193,7 +196,8 @@ fn exit_code(cluster: &Cluster) -> u8 {
     }
 }
 
-/// Refuses to replace one of two nodes by removing it first, which the hub would take for a wish to shrink the cluster.
+/// Fails if removing `node` before its replacement has joined would leave only one node. The hub would treat that as a
+/// deliberate change to a single-node cluster, and acknowledge writes that are stored on only one disk.
 async fn check_replacement(session: &Session, node: &str) -> Result<(), Failure> {
     let cluster: Body<Cluster> = session.client.json(Request::get("/v1/cluster?consistency=local")).await?;
     let staying = cluster.members.iter().filter(|member| member.id != node && member.role != MemberRole::Leaving);

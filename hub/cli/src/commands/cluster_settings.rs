@@ -36,7 +36,9 @@ pub struct Changes {
     /// How long a finished job stays in memory before it moves to disk, where it remains readable
     #[arg(long, value_name = "DURATION")]
     retire_after: Option<String>,
-    /// Stop other tasks for someone below their fair share once they have waited this long, or `never`
+    /// Preempt tasks for a user who has waited this long below their fair share, e.g. 10m, or `never`
+    ///
+    /// The hub then stops tasks of users who have more than their share. Those tasks return to the queue.
     #[arg(long, value_name = "DURATION")]
     preempt_after: Option<String>,
     /// Verification settings to change; they take effect immediately, including for running jobs
@@ -79,7 +81,8 @@ pub async fn show(session: &Session) -> CommandResult {
         Err(failure) if failure.exit == AUTH => None,
         response => Some(response?),
     };
-    // Both need the same permission, but a hub of 0.3 has no settings for scheduling.
+    // Reading the scheduling settings needs the same permission as the retention. A hub of release 0.3 does not have
+    // them.
     let scheduling = match session
         .client
         .json::<Body<Scheduling>>(Request::get("/v1/cluster/scheduling"))

@@ -69,12 +69,13 @@ pub async fn prepare(session: &Session, is_dry_run: bool) -> CommandResult {
     Ok(0)
 }
 
-/// Runs the checks and, unless `is_dry_run` or the user declines, ends the old format.
+/// Runs the upgrade checks and, unless `is_dry_run` or the user declines, starts the upgrade, which pauses writes in
+/// the old cluster format.
 async fn check_and_start(session: &Session, target: Option<&UpgradeTarget>, is_dry_run: bool) -> UpgradeResult {
     // If the user will be asked to confirm, the first request must not start the upgrade.
     let is_checked_first = is_dry_run || is_interactive(session.global.yes);
     let upgrade = if is_checked_first { check(session, target).await? } else { start(session, target).await? };
-    // The client says this, because the release that runs the check may let one of two nodes write alone.
+    // The client prints this warning, because the release that runs the check may let one of two nodes write alone.
     if upgrade.nodes.len() == 2 {
         output::warn(TWO_NODES_WARNING);
     }
@@ -135,7 +136,7 @@ impl Waiting<'_> {
     }
 }
 
-/// Waits until `target` can take over every node's data directory.
+/// Waits until every node has saved its state so that the release `target` can start from its data directory.
 async fn wait_until_prepared(session: &Session, target: &UpgradeTarget) -> UpgradeResult {
     let mut waiting = Waiting::new(session);
     loop {
@@ -173,7 +174,9 @@ fn summary(upgrade: &Upgrade) -> String {
     match upgrade.state {
         UpgradeState::Ready => format!("All checks passed. `forge cluster upgrade` will switch to {target}."),
         UpgradeState::Switching => format!("The nodes are switching to {target}."),
-        UpgradeState::Unknown => format!("This client cannot describe the upgrade; use release {target}."),
+        UpgradeState::Unknown => {
+            format!("This client does not recognise the state of the upgrade; use a client of release {target}.")
+        }
         _ if is_restart_due => "The cluster format stays the same, so restart the nodes one at a time.".into(),
         _ => format!("Every node runs its installed release, with cluster format {}.", upgrade.cluster_format),
     }

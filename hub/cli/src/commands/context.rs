@@ -17,7 +17,7 @@ pub enum Verb {
         /// Show only the context that commands use now
         #[arg(long, conflicts_with = "name")]
         current: bool,
-        /// Print the API key too, of the named or else the current context
+        /// Also print the API key of the named context, or of the current one
         #[arg(long)]
         show_key: bool,
     },
@@ -124,7 +124,7 @@ fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
     }
     let current = global.context.clone().or(contexts.current.clone());
     let (Some(name), None, None) = (current, &global.key, &global.ca) else {
-        return Err(Failure::usage("a new context, key or CA certificate needs the name of the context")
+        return Err(Failure::usage("saving a new context, key or CA certificate needs the name of the context")
             .with_fix("run `forge context set NAME --url URL --key KEY`"));
     };
     let urls = global.url.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();

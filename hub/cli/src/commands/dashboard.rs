@@ -44,7 +44,9 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
         }
     };
     if page.is_none() && session.global.in_project.is_some() {
-        output::warn("`--in-project` does not carry over; switch projects in the menu at the top right");
+        output::warn(
+            "`--in-project` does not carry over to the dashboard; switch projects in the menu at the top right",
+        );
     }
     // A wrong key or an unreachable hub is easier to understand here than in the browser.
     client.send(Request::get("/v1/projects?limit=1")).await?;

@@ -1,4 +1,5 @@
-//! `forge doctor`: runs an agent's probes once, and prints what they find.
+//! `forge doctor`: runs once the checks with which an agent examines its machine, tests the connection to the hub, and
+//! prints the findings.
 
 use crate::arguments::global::Global;
 use crate::local::agent;
@@ -23,8 +24,8 @@ pub const HELP: &str = "Examples:
   FORGE_AGENT_TOKEN=fa_… forge doctor         before a machine joins; the token is not used up
   forge doctor --data DIR --volume ref=/lab   an enrolled agent, with its own flags
 
-Run it as the agent's user. It changes nothing, and is safe beside a running agent.
-Exit codes: 0 no errors, 1 an error on this machine, 8 an error only on the way to the hub.";
+Run it as the user who runs the agent. It changes nothing, and is safe while an agent is running.
+Exit codes: 0 no errors, 1 an error on this machine, 8 errors only in the connection to the hub.";
 
 #[derive(Args)]
 #[group(skip)]
@@ -69,12 +70,15 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
     runtime.shutdown_background();
     if connectivity.is_empty() {
         let remedy = "set FORGE_AGENT_TOKEN, pass --data with an agent's data directory, or run `forge join`";
-        checks.push(about_network(Finding::note("not checked, because no hub is configured", remedy)));
+        checks
+            .push(about_network(Finding::note("the connection was not checked, because no hub is configured", remedy)));
     }
     checks.extend(connectivity);
     if checks.iter().all(|check| check.subject != Subject::Clock) {
-        let finding =
-            Finding::note("not checked, because no hub has told its time", "run this again once a hub is reachable");
+        let finding = Finding::note(
+            "this machine's clock was not checked, because no hub has reported its time",
+            "run this again once a hub is reachable",
+        );
         checks.push(Check { subject: Subject::Clock, finding });
     }
     checks.sort_by_key(|check| check.subject);
@@ -115,7 +119,8 @@ async fn check_connectivity(
             network::as_agent(token.hubs, hub).await
         }
         (Some((data, Err(StoreError::NotEnrolled { .. }))), None) => {
-            let summary = format!("not checked, because no agent has enrolled in {}", data.display());
+            let summary =
+                format!("the connection was not checked, because no agent has enrolled in {}", data.display());
             vec![about_network(Finding::warning(summary, "check the path, or set FORGE_AGENT_TOKEN"))]
         }
         (Some((_, Err(error))), _) => unusable(

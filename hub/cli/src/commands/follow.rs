@@ -4,8 +4,8 @@
 //! command has succeeded, so a follower that is killed repeats at most that one event.
 //!
 //! The follower asks for pages instead of keeping a stream open. A page says how far the hub has searched even if
-//! nothing matched, so the cursor keeps up with the log. Pruning old events then does not look like a loss to a follower
-//! of rare ones.
+//! nothing matched, so the cursor keeps up with the log. Otherwise, the cursor of a follower of rare events would fall
+//! behind, and pruning the old log would look as if it had missed events.
 
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER};
@@ -42,7 +42,7 @@ pub struct Follow {
     /// Filter by event type (comma-separated); a trailing `*` matches any suffix
     #[arg(long = "type", value_name = "TYPE")]
     types: Option<String>,
-    /// Where to start if the cursor file is new [default: now]
+    /// Start after this event index if the cursor file is new [default: only new events]
     #[arg(long, value_name = "INDEX")]
     after_event: Option<u64>,
     /// The program to run for each event, and its arguments
@@ -155,14 +155,17 @@ impl Cursor {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path);
         let file = file.with_context(|| format!("opening {name}"))?;
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) => return Err(Failure::usage(format!("another follower is using {name}"))),
+            Err(TryLockError::WouldBlock) => {
+                return Err(Failure::usage(format!("another follower is using {name} as its cursor file")));
+            }
             locked => locked.with_context(|| format!("locking {name}"))?,
         }
         let text = std::io::read_to_string(&file).with_context(|| format!("reading {name}"))?;
         if text.is_empty() {
             return Ok(Cursor { file, index: None });
         }
-        let not_a_cursor = |_| Failure::usage(format!("{name} is not a cursor, which has only the index of an event"));
+        let not_a_cursor =
+            |_| Failure::usage(format!("{name} is not a cursor file; it must contain only the index of an event"));
         Ok(Cursor { index: Some(text.trim().parse().map_err(not_a_cursor)?), file })
     }
 
@@ -171,7 +174,8 @@ impl Cursor {
         if self.index >= Some(index) {
             return Ok(());
         }
-        // An index never gets shorter, so one small write replaces the last, and a crash leaves either of them.
+        // An index never has fewer digits than the one before, so one small write overwrites it completely, and a crash
+        // leaves either the old or the new index.
         self.file.write_all_at(format!("{index}\n").as_bytes(), 0).context("saving the cursor")?;
         self.file.sync_data().context("saving the cursor")?;
         self.index = Some(index);

@@ -20,7 +20,7 @@ const EXAMPLES: [(&str, &str); 14] = [
     ("forge run --input job.sh -- bash job.sh", "run a script, and wait for it"),
     ("forge run --cpus 4 --memory 8GiB --time-limit 2h -- nproc", "reserve resources"),
     ("forge run --each i=1..9 --detach -- echo {i}", "start 9 tasks, and return at once"),
-    ("forge run --input a.c --output a.out -- cc a.c", "bring a file back"),
+    ("forge run --input a.c --output a.out -- cc a.c", "download the file that it writes"),
     ("forge jobs --state running", "list the running jobs"),
     ("forge logs last --follow", "follow your latest job's output"),
     ("forge cancel j12", "cancel a job, by ID or name"),
@@ -28,7 +28,7 @@ const EXAMPLES: [(&str, &str); 14] = [
     ("forge job result j12 --save out", "download its output files"),
     ("forge job result j12 -o csv", "print its table of results"),
     ("forge job retry j12 --failed", "run its failed tasks again"),
-    ("forge submit monte_carlo model=pi samples=1e8", "run a built-in kind"),
+    ("forge submit monte_carlo model=pi samples=1e8", "run a built-in kind of job"),
     ("forge agent list", "list the machines"),
     ("forge hub start", "start a hub for your team"),
 ];

@@ -14,7 +14,8 @@ pub struct Journal {
     rest: Vec<u8>,
     /// The postings of the opening balances, until the first event supplies their date.
     opening: String,
-    /// The accounts that were declared lately, as `hledger --strict` requires.
+    /// The accounts that have recently been declared in the journal. `hledger --strict` requires a declaration for each
+    /// account.
     declared: BTreeSet<String>,
 }
 
@@ -51,8 +52,8 @@ impl Journal {
         // An indented line is either a posting, which starts with its account, or a comment, which starts with `;`.
         let first_words = transactions.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next());
         for account in first_words.filter(|word| *word != ";") {
-            // This holds for an empty set, so the commodity is declared before the first account. It also holds for a
-            // full set, which is cleared to bound memory, after which everything is declared again.
+            // The condition is true for an empty set, so the commodity is declared before the first account. It is also
+            // true for a full set, which is cleared to bound memory, after which everything is declared again.
             if self.declared.len().is_multiple_of(DECLARED_MAX) {
                 self.declared.clear();
                 text += "commodity 1.000000 credits\n";

@@ -30,17 +30,23 @@ DIR/admin.key. Existing keys stay valid until you revoke them.")]
         /// Label that identifies the key
         #[arg(required_unless_present = "data")]
         label: Option<String>,
-        /// Name or ID of the user who gets the key [default: yourself; with --project or an operator's scope, LABEL]
+        /// Name or ID of the user who gets the key [default: yourself]
+        ///
+        /// With --project, or with one of the scopes for operators, the default is the user named LABEL.
         #[arg(long)]
         user: Option<String>,
-        /// Project ID or name; a key without a project needs cluster:admin and --in-project to submit or list jobs
+        /// ID or name of the project that the key belongs to
+        ///
+        /// A key without a project can submit or list jobs only if it has the scope cluster:admin and is used with
+        /// --in-project.
         #[arg(long)]
         project: Option<String>,
         /// Create a provider key, which can only manage this provider's agents and earnings
         #[arg(long, conflicts_with_all = ["project", "scopes", "user"])]
         provider: Option<String>,
-        /// Comma-separated scopes: jobs:read, jobs:write, blobs, ledger:read (the default), and for operators audit:read,
-        /// agents:admin, cluster:admin
+        /// Comma-separated scopes, which say what the key may do [default: jobs:read,jobs:write,blobs,ledger:read]
+        ///
+        /// The scopes for operators are audit:read, agents:admin and cluster:admin.
         #[arg(long = "scope", value_delimiter = ',')]
         scopes: Vec<String>,
         /// Expiry time in RFC 3339 format, e.g. 2030-01-01T00:00:00Z
@@ -104,7 +110,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     }
 }
 
-/// Warns of the keys and jobs that outlast a revoked key.
+/// Warns about what remains after a key is revoked: the keys that were created with it, and its user's other keys and
+/// unfinished jobs.
 async fn warn_of_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
     let keys = session.client.list::<Key>("/v1/keys?state=active", usize::MAX).await?.data;
     let child_keys = keys.iter().filter(|other| other.created_with.as_ref() == Some(&key.id));
@@ -112,7 +119,7 @@ async fn warn_of_what_remains(session: &Session, key: &Key) -> Result<(), Failur
         child_keys.map(|child| format!("{} ({})", child.id, child.user_name.as_ref().unwrap_or(&child.label))),
     );
     if !child_names.is_empty() {
-        output::warn(&format!("what {} has created stays valid: {}", key.id, some_of(&child_names, "API key")));
+        output::warn(&format!("the keys that {} has created stay valid: {}", key.id, some_of(&child_names, "API key")));
     }
     let Some(id) = &key.user else { return Ok(()) };
     let user: User = session.client.json(Request::get(format!("/v1/users/{id}"))).await?;
@@ -123,7 +130,10 @@ async fn warn_of_what_remains(session: &Session, key: &Key) -> Result<(), Failur
         }
     }
     if !user.keys.is_empty() || !jobs.is_empty() {
-        output::hint(session.global.format, &format!("to end those as well, run `forge user remove {id}`"));
+        output::hint(
+            session.global.format,
+            &format!("to revoke all of this user's keys and cancel their jobs as well, run `forge user remove {id}`"),
+        );
     }
     Ok(())
 }

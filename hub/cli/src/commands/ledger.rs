@@ -27,7 +27,7 @@ pub enum Verb {
     },
     /// Show a project's spending by day, user or job
     Spending(books::Spending),
-    /// Show a provider's earnings by day and agent, and when the held ones become payable
+    /// Show a provider's earnings by day and agent, and when recent earnings become payable
     Earnings(books::Earnings),
     /// Show an account's transactions with a running balance, or export all transactions for hledger
     #[command(after_help = "Examples:
@@ -48,7 +48,7 @@ pub enum Verb {
         #[arg(long, value_name = "FILE", conflicts_with_all = ["account", "since", "until"])]
         journal: Option<PathBuf>,
     },
-    /// Show or set the prices for new jobs; a job keeps the prices of its submission
+    /// Show or set the prices for new jobs; a job keeps the prices from when it was submitted
     #[command(after_help = "Examples:
   forge ledger prices
   forge ledger prices --set 20
@@ -57,7 +57,7 @@ pub enum Verb {
         /// Set the price, in credits per CPU-hour
         #[arg(long, value_name = "CREDITS")]
         set: Option<String>,
-        /// Set it only for these kinds (comma-separated)
+        /// Set the price only for these kinds of job (comma-separated)
         #[arg(long, requires = "set", value_delimiter = ',')]
         kind: Option<Vec<String>>,
         /// Make a task pay as much for one GPU as for this many CPUs
@@ -140,7 +140,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 output::object(format, &statement, TOTALS);
             }
             if statement.account.ends_with(":payable") {
-                output::hint(format, "these are only the released earnings; `forge ledger earnings` shows them all");
+                output::hint(
+                    format,
+                    "this account has only the earnings that have become payable; `forge ledger earnings` shows all \
+                     earnings",
+                );
             }
         }
         Verb::Statement { journal: Some(file), .. } => {
@@ -167,7 +171,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 if let Some(days) = prices.holding_days {
                     let held_for = counted(days.into(), "day");
                     output::out(&format!(
-                        "Providers earn {}%, which is held for {held_for}.\n",
+                        "Providers earn {}%, which is held for {held_for} before it can be paid out.\n",
                         prices.provider_percent
                     ));
                 }

@@ -37,14 +37,14 @@ const DEV_TIMEOUT: Duration = Duration::from_secs(1);
 
 const START_HELP: &str = "\
 A new hub listens on all networks, with TLS, and remembers the addresses that it was created with.
-Without --advertise, it follows this machine's IP address.
+Without --advertise, it advertises this machine's current IP address, even if that changes.
 
 Examples:
   forge hub start
   forge hub start --advertise hub.example.org --data /srv/forge
 
 For a cluster that forms by itself, run the same command on every node, with a secret from
-`forge hub secrets`. A node that has lost its disk then replaces its former self:
+`forge hub secrets`. A node that has lost its disk then rejoins automatically:
   forge hub start --data /srv/forge --nodes hub1,hub2,hub3 --secret-file nodes.env
 
 After all nodes have moved, start each with its own new address and those of the others:
@@ -75,7 +75,7 @@ pub enum HubVerb {
         /// Data directory [default: ~/.local/share/forge/hub]
         #[arg(long, value_name = "DIR")]
         data: Option<PathBuf>,
-        /// Fail if the directory has no node, and never set up a team; for services and scripts
+        /// Fail if the directory has no node, instead of creating a new hub; for services and scripts
         #[arg(long)]
         no_create: bool,
         #[command(flatten)]
@@ -303,8 +303,8 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
     }
 }
 
-/// Runs the node in `data`. If there is none and that is allowed, first creates a node of the declared cluster, or else
-/// a team's hub.
+/// Runs the node in the data directory `data`. If the directory has no node and `no_create` is not set, first creates
+/// one: a node of the cluster that `--nodes` lists or, without that option, a new single-node hub for a team.
 fn start(
     global: &Global,
     data: Option<PathBuf>,

@@ -84,10 +84,12 @@ pub struct Changes {
     /// Fair-share weight relative to other projects, from 1 to 1000; also applies to running jobs
     #[arg(long)]
     weight: Option<u16>,
-    /// Run jobs regardless of the balance, and show no credits; `--unlimited=false` ends that
+    /// Run jobs regardless of the credit balance, and hide costs; `--unlimited=false` undoes this
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     unlimited: Option<bool>,
-    /// Delete finished jobs and unused uploads after this long, e.g. 30d, or `none`; older ones go at once
+    /// Delete finished jobs and unused uploads after this long, e.g. 30d, or `none`
+    ///
+    /// Jobs and uploads that are already older than this are deleted at once.
     #[arg(long, value_name = "DURATION")]
     retention: Option<String>,
     /// Let this provider's agents run the project's programs; an ID, or a name if your key can list providers
@@ -115,7 +117,7 @@ pub struct QuotaChanges {
     /// Maximum number of blobs, or `none` for the default
     #[arg(long, value_name = "N")]
     blob_count: Option<String>,
-    /// Maximum accumulator memory for active jobs, e.g. 256MiB, or `none` for the default
+    /// Maximum hub memory for the partial results of active jobs, e.g. 256MiB, or `none` for the default
     #[arg(long, value_name = "SIZE")]
     accumulator_bytes: Option<String>,
     /// Maximum concurrent uploads per node, or `none` for the default

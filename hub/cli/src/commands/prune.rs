@@ -24,7 +24,9 @@ const CLUSTER_DIGITS: usize = 8;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Prune the segments that end before this: a duration such as 90d, a date or a timestamp
+    /// Prune the events from before this time: a duration such as 90d, a date or a timestamp
+    ///
+    /// The log is stored in segments, and only whole segments are pruned, so some older events may remain.
     #[arg(long, value_name = "AGE", value_parser = time)]
     older_than: Timestamp,
     /// Directory that receives the export of the pruned events
@@ -57,7 +59,10 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
         return Ok(0);
     }
     let scope = if status.unreadable_index > status.pruned_index { "after the last upgrade and " } else { "" };
-    let nothing_text = format!("nothing: no segment ends {scope}before {}", args.older_than);
+    let nothing_text = format!(
+        "nothing: no segment ends {scope}before {}, and only whole segments of the log are pruned",
+        args.older_than
+    );
     let pruned_text = status.prunable.as_ref().map_or(nothing_text, describe);
     let mut lines = vec![(if args.dry_run { "would prune" } else { "pruned" }, pruned_text)];
     if let Some(file) = file {
@@ -85,13 +90,14 @@ async fn wait_until_pruned(session: &Session, before: Option<Timestamp>) -> Resu
         }
         if started.elapsed() > WAIT_MAX {
             let failure = Failure::new(UNAVAILABLE, "pruning_pending", "the node has not finished pruning");
-            return Err(failure.with_fix("it continues in the background; see the node's log for errors"));
+            return Err(failure.with_fix("pruning continues in the background; see the node's log for errors"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Writes a durable export and verifies it from the disk. Returns its path and its head.
+/// Exports the events that are to be pruned to a file in `dir`, syncs the file, and verifies it by reading it back.
+/// Returns the file's path and the log's hash at its last event.
 async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(PathBuf, Digest), Failure> {
     let Prunable { first, last, .. } = *prunable;
     let version: Body<Version> = session.client.json(Request::get("/version")).await?;

@@ -55,7 +55,8 @@ pub async fn save(session: &Session, collection: &str, id: &str, file: Option<Pa
     Ok(0)
 }
 
-/// Says that a job's results have been recalled, if the receipt does.
+/// Returns a warning if the receipt says that the job's results have been recalled, because an agent that computed them
+/// was found wrong.
 fn recall(receipt: &Receipt) -> Option<String> {
     let About::Job(job) = &receipt.about else { return None };
     Some(format!("the results of {} have been recalled: {}", job.facts.id, job.recall.as_ref()?))
@@ -98,7 +99,8 @@ fn unverified(detail: String) -> Failure {
     Failure::new(VERIFICATION, "unverified", detail)
 }
 
-/// Checks a receipt and any folders, and prints what it states. A genuine receipt for recalled results fails too.
+/// Checks a receipt's signature, compares it with the folders from `--inputs` and `--outputs`, and prints what the
+/// receipt states. It also fails for a genuine receipt that says that the job's results have been recalled.
 pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> CommandResult {
     let receipt = open(global, file)?;
     let mut lines = vec![("receipt", "✓ genuine".to_owned()), ("cluster", receipt.cluster.clone())];
@@ -109,7 +111,10 @@ pub fn check(global: &Global, Check { file, outputs, inputs }: &Check) -> Comman
                 return Err(unverified(format!("the inputs cannot be checked: {gap}")));
             }
             if outputs.is_some() && job.facts.ran_in_place() {
-                return Err(unverified("the outputs cannot be checked: the job wrote them to its own folder".into()));
+                return Err(unverified(
+                    "the outputs cannot be checked: the job wrote them to its own folder, because it ran in place"
+                        .into(),
+                ));
             }
             let hint = "the folder must have only the files that were sent, such as `data/a.csv` for `--input data`";
             let checked = check_folder("inputs", job.inputs, inputs.as_deref(), file, hint)?;
@@ -190,7 +195,8 @@ fn quote(word: &str) -> String {
     output::escaped_line(&shlex::try_quote(word).unwrap_or(word.into()))
 }
 
-/// Compares `folder`, if there is one, with the job's inputs or outputs, and returns a line that says so.
+/// Compares `folder`, if there is one, with the job's inputs or outputs as the receipt has `stated` them. Returns the
+/// text for that row of the output, or fails if they differ.
 fn check_folder(
     what: &str,
     stated: Option<Files>,
@@ -199,7 +205,7 @@ fn check_folder(
     hint: &str,
 ) -> Result<String, Failure> {
     let Some(stated) = stated else {
-        let reason = "their list had been deleted when the receipt was issued";
+        let reason = "their list had been deleted from the hub when the receipt was issued";
         return match folder {
             Some(_) => Err(unverified(format!("the {what} cannot be checked: {reason}"))),
             None => Ok(format!("unknown: {reason}")),

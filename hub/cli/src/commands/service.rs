@@ -22,7 +22,8 @@ use std::time::Duration;
 /// agent while that directory's disk is not mounted.
 const TOKEN_FILE: &str = "service.token";
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
-/// The options that an installation does not pass on as they are.
+/// The options that `install` does not copy into the service's command line as they were given, because it passes the
+/// data directory and the token itself.
 const REPLACED_OPTIONS: [&str; 3] = ["data", "token", "token_file"];
 /// Prefixes of the environment variables that every service inherits from the shell, matched case-insensitively.
 const VARIABLES: &str = "FORGE_LOG FORGE_CONFIG_DIR XDG_CONFIG_HOME XDG_STATE_HOME SSL_CERT_ HTTP_PROXY HTTPS_PROXY \
@@ -36,7 +37,7 @@ Examples:
   FORGE_AGENT_TOKEN=fa_… forge agent install --allow-project default
   forge agent install --allow-project default --cpus 4    change the options";
 
-/// Tells several services on one machine apart.
+/// The `--name` option, which tells several services on one machine apart.
 #[derive(Args)]
 pub struct Name {
     /// Name of the service, if this machine is to have more than one
@@ -59,7 +60,7 @@ impl Name {
 
 /// Prints the commands that remove a service and show its log.
 pub fn print_commands(uninstall: &str, service: &Service) {
-    output::err(&format!("It starts at boot. `{uninstall}` removes it, and this shows its log:"));
+    output::err(&format!("The service starts at boot. `{uninstall}` removes it, and this shows its log:"));
     output::err(&format!("\n  {}\n", service.log_command()));
 }
 
@@ -162,7 +163,7 @@ pub struct Uninstall {
     /// What the service runs
     #[arg(value_enum)]
     service: ServiceKind,
-    /// Name that it was installed with; a pool has that of its engine by default
+    /// Name that the service was installed with; for a pool, the default name is its engine, e.g. slurm
     #[arg(long, value_parser = name, required_if_eq("service", "pool"))]
     name: Option<String>,
 }
@@ -184,7 +185,9 @@ pub fn uninstall(format: Format, options: &Uninstall) -> CommandResult {
     };
     let Some(data) = service.data() else {
         let failure = Failure::not_found(format!("the service {} is not installed", service.name));
-        let others = service::installed().into_iter().map(|(file, _)| format!("there is {}", file.display()));
+        let others = service::installed()
+            .into_iter()
+            .map(|(file, _)| format!("another service is installed: {}", file.display()));
         return Err(others.fold(failure, Failure::with_fix));
     };
     output::note(format, &format!("stopping {}, and waiting for it to exit", service.name));
@@ -213,7 +216,8 @@ pub fn own_matches() -> ArgMatches {
     matches
 }
 
-/// Returns the options of `T` that were given as flags or variables, as words that mean the same in any directory.
+/// Returns the options of `T` that the user gave as flags or environment variables, as command-line arguments. Paths
+/// are made absolute, so that the arguments mean the same in any directory.
 pub fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failure> {
     let mut words = Vec::new();
     for argument in T::augment_args(Command::new("options")).get_arguments() {
@@ -257,7 +261,9 @@ pub fn absolute(path: &Path) -> Result<PathBuf, Failure> {
     let path = std::path::absolute(path).with_context(|| format!("resolving {}", path.display()))?;
     match path.to_str() {
         Some(text) if !text.contains(char::is_control) => Ok(path),
-        _ => Err(Failure::usage(format!("a service cannot use the path {path:?}; choose one that is plain text"))),
+        _ => Err(Failure::usage(format!(
+            "a service cannot use the path {path:?}; choose a path that is valid UTF-8 and has no control characters"
+        ))),
     }
 }
 

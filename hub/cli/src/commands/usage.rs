@@ -1,4 +1,4 @@
-//! `forge usage`: what is free, who uses the rest, and which jobs wait.
+//! `forge usage`: how many CPUs and other resources are free, who uses the rest, and which jobs are waiting.
 
 use crate::session::Session;
 use crate::terminal::fail::CommandResult;

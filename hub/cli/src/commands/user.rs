@@ -24,20 +24,20 @@ pub enum Verb {
         #[arg(long)]
         all: bool,
     },
-    /// Rename a user, change their role, or choose who may run your jobs in place
+    /// Rename a user, change their role, or choose which providers may run your `--in-place` jobs
     Set {
         /// User name or ID, or `self`
         user: String,
         /// The new name
         #[arg(long, required_unless_present_any = ["role", "consent"], conflicts_with = "consent")]
         name: Option<String>,
-        /// An administrator manages the project's users, its policy and everybody's jobs
+        /// The new role; an administrator manages the project's users, its policy and everybody's jobs
         #[arg(long, value_parser = UserRole::ALL.map(UserRole::name), conflicts_with = "consent")]
         role: Option<String>,
-        /// Let this provider's agents run your jobs in place, and so see your environment
+        /// Let this provider's agents run your `--in-place` jobs, and so see your environment variables
         #[arg(long, value_name = "PROVIDER", group = "consent")]
         allow_provider: Option<String>,
-        /// Withdraw that consent, also from running tasks
+        /// Stop this provider's agents from running your `--in-place` jobs, including tasks that are running
         #[arg(long, value_name = "PROVIDER", group = "consent")]
         disallow_provider: Option<String>,
     },
@@ -45,7 +45,7 @@ pub enum Verb {
     Remove {
         /// User name or ID
         user: String,
-        /// Only show what would end
+        /// Only show which keys, jobs and invitations would be revoked or cancelled
         #[arg(long)]
         dry_run: bool,
     },
@@ -89,7 +89,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
 
 async fn set_consent(session: &Session, user: &str, method: Method, provider: &str) -> CommandResult {
     if user != "self" {
-        return Err(Failure::usage("users choose their providers themselves").with_fix("use `forge user set self`"));
+        return Err(Failure::usage(
+            "users choose their providers themselves, so you can change this only for yourself",
+        )
+        .with_fix("use `forge user set self`"));
     }
     let request = Request { method, ..Request::get(format!("/v1/users/self/providers/{}", encode(provider))) };
     session.print::<User>(request, &[field!("ID", id), field!("NAME", name), field!("PROVIDERS", providers)]).await
@@ -104,7 +107,8 @@ pub async fn unfinished_jobs(client: &Client, user: &User) -> Result<Vec<String>
     Ok(jobs.iter().map(|job| job.id.clone() + &join(&job.name, "", |name| format!(" \"{name}\""))).collect())
 }
 
-/// Says what removing a user ends and what stays valid, and then removes them unless this is a dry run.
+/// Prints which keys, jobs and invitations end when a user is removed, and which keys and tokens stay valid. Then
+/// removes the user, unless this is a dry run.
 async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResult {
     let client = &session.client;
     let user: User = client.json(Request::get(path_of(name)?)).await?;
@@ -125,7 +129,7 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     }
     let remaining = issued_to_others(KeyState::Active);
     if !remaining.is_empty() {
-        output::err(&format!("What they issued to others stays valid: {}", some_of(&remaining, "API key")));
+        output::err(&format!("The keys that they issued to others stay valid: {}", some_of(&remaining, "API key")));
     }
     // The user may have kept a copy of an enrolment token, so name those that are still active. Only operators can list
     // them, so a failure is ignored.
@@ -133,7 +137,7 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     let tokens = Vec::from_iter(tokens.iter().flat_map(|page| &page.data).map(|token| token.id.clone()));
     if !tokens.is_empty() {
         output::err(&format!("Machines can still join with {}", some_of(&tokens, "token")));
-        output::err("If they know one, run `forge invite revoke ID`.");
+        output::err("If this user knows one of these tokens, run `forge invite revoke ID`.");
     }
     if is_dry_run {
         return Ok(0);

@@ -9,7 +9,7 @@ use forge_tasks::command::{Axis, KIND, Spec, TaskOptions};
 use forge_tasks::python;
 use serde::Deserialize;
 
-/// Maximum number of values that are shown of one axis.
+/// Maximum number of values that are shown for one `--each` option.
 const VALUES_MAX: usize = 6;
 
 /// Returns the spec of a command job that was fetched with its details.
@@ -28,7 +28,8 @@ pub fn python_spec(job: &Job) -> Option<python::Spec> {
     python::Spec::deserialize(job.request.as_ref()?.get("spec")?).ok()
 }
 
-/// Returns the settings that both kinds of jobs with tasks have.
+/// Returns the settings that command jobs and Python jobs have in common, as a command's spec. Returns `None` for any
+/// other kind of job.
 pub fn settings(job: &Job) -> Option<Spec> {
     spec(job).or_else(|| Some(python_spec(job)?.settings()))
 }

@@ -72,7 +72,7 @@ const ASSIGNMENT_COLUMNS: &[Column<AssignmentExplanation>] = &[
 pub struct Explain {
     /// Job ID, name or `last`, with .N for one of its tasks or shards; an attempt's ID; or an agent's ID or host name
     id: String,
-    /// For an attempt, also say what became of this agent
+    /// For an attempt, also say why it did not go to this agent
     #[arg(long, value_name = "AGENT")]
     why_not: Option<String>,
 }

@@ -19,7 +19,8 @@ use serde_json::Value;
 /// Line width at which parameters are wrapped.
 const WIDTH: usize = 100;
 
-/// What further requests have found out about a job, as lines of text.
+/// Extra details for the view of a job, such as why its tasks failed, as lines of text. They need further requests to
+/// the hub.
 #[derive(Default)]
 pub struct Diagnosis {
     /// The warning that a retry could not resume from some checkpoints.
@@ -30,7 +31,7 @@ pub struct Diagnosis {
     pub checkpoints: Vec<String>,
     /// The failed tasks, by cause.
     pub failures: Vec<String>,
-    /// Whether `failures` make the job's own error redundant.
+    /// Whether `failures` already explains why the job failed, so that the job's own error is not shown.
     pub replaces_error: bool,
     /// The first few running tasks, and what they are using.
     pub running: Vec<String>,
@@ -289,7 +290,8 @@ fn shards(job: &Job) -> String {
     text
 }
 
-/// Formats what each shard reserves. `has_tasks` selects the row for jobs with tasks, or that for the others.
+/// Formats the resources that each shard reserves. `has_tasks` is `true` for the `per task` row and `false` for the
+/// `per shard` row. The row that does not apply to the job is empty.
 fn resources(job: &Job, has_tasks: bool) -> String {
     match job.shard_resources {
         Some(resources) if job.tasks().is_some() == has_tasks => resources.to_string(),

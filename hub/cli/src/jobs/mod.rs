@@ -1,4 +1,4 @@
-//! Follows, shows and saves jobs that exist, with their tasks and groups.
+//! Follows, shows and saves jobs that have been submitted, with their tasks and groups.
 
 pub mod command_output;
 pub mod diagnosis;

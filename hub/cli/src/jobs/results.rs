@@ -15,7 +15,8 @@ const LISTED_FILES_MAX: usize = 10;
 /// Labels and their values, which may span several lines.
 type Lines = Vec<(String, String)>;
 
-/// Returns the report for `document`, the result of job `id`, and the job's inputs, which name some outputs.
+/// Builds the readable report for `document`, the result of job `id`. Also returns the job's input files, because some
+/// output files are named after them.
 pub async fn report(client: &Client, id: &str, document: &[u8]) -> Result<(Report, Vec<InputFile>), Failure> {
     let job: Job = client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
     // An operator can ask for any project's job, and its files are blobs of that project.
@@ -40,7 +41,8 @@ pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns if a job's result has been recalled. The result document itself does not say so.
+/// Warns if a job's result has been recalled, because an agent that computed it was found wrong. The result document
+/// itself does not say so.
 pub fn warn_if_recalled(job: &Job) {
     if let Some(recall) = super::verification::recall(job) {
         warn(&format!("{} was {recall}", job.id));

@@ -9,7 +9,8 @@ pub fn describe(job: &Job) -> Vec<String> {
     [doubts(job), findings(job)].concat()
 }
 
-/// Prints the same to stderr. Doubts are warnings, so that they also reach a script that asks for JSON.
+/// Prints to stderr how a job's result was checked. Any doubts about the result are printed as warnings, so that they
+/// also reach a script that asks for JSON.
 pub fn print(format: Format, job: &Job) {
     for doubt in doubts(job) {
         output::warn(&format!("{}: {doubt}", job.id));
@@ -19,14 +20,15 @@ pub fn print(format: Format, job: &Job) {
     }
 }
 
-/// Says why a job is recalled and what to do about it, if it is.
+/// If a job's results have been recalled, because an agent that computed them was found wrong, returns a message that
+/// says why and what to do about it.
 pub fn recall(job: &Job) -> Option<String> {
     let recall = job.recall.clone()?;
     let steps = output::join(&recall.suggestions, "", |step| format!("\n{}", step.for_cli()));
     Some(format!("recalled: {}{steps}", recall.detail))
 }
 
-/// Returns the one line that says what was checked of a verified job's tasks.
+/// Returns the hub's one-line summary of how a verified job's tasks were checked, if there is one.
 fn summary(job: &Job) -> Option<String> {
     Some(output::escaped_line(job.verification.as_ref()?.summary.as_ref()?))
 }
@@ -39,7 +41,7 @@ fn doubts(job: &Job) -> Vec<String> {
     let mut lines = Vec::from_iter(recall(job));
     let Some(result) = &job.result else { return lines };
     if result.unconfirmed {
-        lines.push("unconfirmed: no anchor or second provider was available".into());
+        lines.push("unconfirmed: no anchor or second provider was available to check the result".into());
     }
     if result.skipped_checks > 0 {
         let skipped = format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check"));

@@ -1,4 +1,5 @@
-//! A node's IP address, which can arrive late, change or vanish.
+//! Handles changes of a node's IP address: the machine may get it only after the node has started, get a different one,
+//! or lose it.
 
 use crate::terminal::{output, systemd};
 use forge_hub::node::addresses::HostPort;
@@ -32,8 +33,9 @@ impl Network {
         Network { routed, all: usable.map(|interface| interface.ip()).collect() }
     }
 
-    /// Returns the address to advertise: the `usual` one while it lasts, so that a VPN does not move the hub, and
-    /// otherwise the one on the default route or on the first network.
+    /// Returns the IP address that the node should advertise. That is the `usual` one for as long as the machine has
+    /// it, so that connecting to a VPN does not change the hub's address. Otherwise, it is the address on the default
+    /// route, or else the first IPv4 address.
     pub fn choose(&self, usual: Option<IpAddr>) -> Option<IpAddr> {
         if usual.is_some_and(|ip| self.all.contains(&ip)) {
             return usual;
@@ -76,7 +78,8 @@ fn listen_flag(listen: Listen) -> String {
 pub struct Watcher {
     /// The node's configuration, with the address that it should advertise now.
     pub file: NodeFile,
-    /// The address in `node.toml`, if the node follows the machine.
+    /// The advertised address that is saved in `node.toml`, if the node updates its address when the machine's changes.
+    /// `None` if the node's address is fixed.
     usual: Option<IpAddr>,
     /// Whether the machine has the node's address. `None` if it never had, which is normal behind NAT.
     is_present: Option<bool>,
@@ -121,8 +124,8 @@ impl Watcher {
             self.file.advertise = Some(current.to_string());
             tracing::warn!(
                 "this machine's address has changed from {old} to {current}, which the hub now advertises\n  \
-                 colleagues run `forge context set --url https://{current}:{}`\n  \
-                 agents that do not reconnect need a new line from `forge invite --agent`",
+                 colleagues run `forge context set --url https://{current}:{}`\n  agents that do not reconnect need a \
+                 new command from `forge invite --agent`",
                 self.file.listen.rest.port()
             );
         }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 pub use location::state_root;
 
-const TOKEN_FIX: &str = "pass --data, or run the line with a token that `forge invite --agent` prints";
+const TOKEN_FIX: &str = "pass --data, or run the command that `forge invite --agent` prints, which has a token";
 
 pub const EXAMPLES: &str = "Examples:
   forge agent run --token-file FILE          enrol once, and keep the identity
@@ -28,7 +28,7 @@ pub const EXAMPLES: &str = "Examples:
   forge agent run --hub HOST:7401            the hub has a new address
   FORGE_AGENT_TOKEN=fa_… forge agent run --ephemeral --exit-when-idle 5m --time-limit 4h
 
-SIGTERM or Ctrl-C drains the agent, and a second one abandons its shards. SIGHUP is ignored.
+SIGTERM or Ctrl-C lets running shards finish, and a second signal abandons them. SIGHUP is ignored.
 The agent needs outbound HTTPS to the hub (port 7400), and honours HTTPS_PROXY. It also uses
 UDP port 7401 where that is open, and a tunnel over HTTPS where it is not.";
 
@@ -42,17 +42,21 @@ pub enum Lifetime {
 /// How an agent enrols and when it exits.
 #[derive(Args, Clone)]
 pub struct Lifecycle {
-    /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it; other users can see this flag
-    /// in `ps`
+    /// Enrolment token, used if the agent has not enrolled or the hub has forgotten it
+    ///
+    /// Other users of this machine can see this flag in `ps`, so prefer FORGE_AGENT_TOKEN or --token-file.
     #[arg(long, env = "FORGE_AGENT_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// Read the enrolment token from a file
     #[arg(long, env = "FORGE_AGENT_TOKEN_FILE", value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// Exit after this long without a shard, or without having reached the hub; without a value, 1m
+    /// Exit after this long without work, or without reaching the hub; 1m if no value is given
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m", value_parser = duration)]
     exit_when_idle: Option<Duration>,
-    /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m [default: the end of the Slurm job]
+    /// Exit at the latest this long after starting, e.g. 4h or 3h55m [default: the end of the Slurm job]
+    ///
+    /// Shortly before then, the agent drains: it takes no new work, and finishes what it is running. See
+    /// --drain-timeout.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time_limit: Option<Duration>,
     /// Abandon shards that are still running after draining for this long [default: the last tenth of --time-limit;
@@ -155,17 +159,23 @@ pub struct Commands {
     /// this agent's provider too
     #[arg(long, value_name = "PROJECT", value_parser = project)]
     pub allow_project: Vec<String>,
-    /// Run your own jobs in place, in any folder and without a sandbox; this needs your API key, and a shared disk
+    /// Run your own `--in-place` jobs, directly in their folder on a shared disk
+    ///
+    /// These jobs run without a sandbox, and can use any folder. The agent needs your API key, to know whose jobs they
+    /// are.
     #[arg(long)]
     pub in_place: bool,
-    /// The user of `--in-place`, if their pool has started this agent and so vouches for it
+    /// ID of the user whose `--in-place` jobs this agent runs; set by the pool that this user has started
     #[arg(long, hide = true, value_name = "USER", value_parser = |text: &str| text.parse::<UserId>().map_err(|_| "expected a user's ID"))]
     pub pool_user: Option<UserId>,
     /// Let commands use the network if their job asks for it
     #[arg(long, requires = "allow_project")]
     allow_network: bool,
-    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot),
-    /// `container` (one that exists only for this agent) or `off`
+    /// How to confine commands and Python functions: `required`, `auto`, `container` or `off`
+    ///
+    /// With `required`, the agent runs them only if it can restrict their access to files. With `auto`, it uses the
+    /// best sandbox that this machine has, however weak. Use `container` if the agent runs in a container that exists
+    /// only for it. `off` uses no sandbox.
     #[arg(long, env = "FORGE_SANDBOX", value_name = "MODE", default_value_t)]
     sandbox: SandboxMode,
 
@@ -196,7 +206,8 @@ fn project(text: &str) -> Result<String, &'static str> {
     if is_valid { Ok(text.into()) } else { Err("expected a project's ID or name") }
 }
 
-/// Checks the values of `--python`, and has `policy` protect them.
+/// Checks the interpreters that `--python` names, and records them in `policy` as programs that tasks must not be able
+/// to change.
 ///
 /// # Errors
 /// A usage error that names the interpreter.
@@ -217,7 +228,8 @@ impl Commands {
             .collect()
     }
 
-    /// Returns what an agent on another machine will offer with these options, if it also allows `project`.
+    /// Returns the projects, secrets, volumes and network access that an agent with these options will offer, if it
+    /// also allows `project`. A pool reports this to the hub before any of its machines has started.
     ///
     /// # Errors
     /// A usage error if a secret or a volume belongs to no allowed project, or if a secret includes its value.
@@ -236,7 +248,8 @@ impl Commands {
         for volume in &self.volume {
             let name = full_name(volume)?;
             volumes.push(name.clone());
-            // A writable volume also matches requests for write access, and jobs in place.
+            // A writable volume also satisfies jobs that ask for write access, and jobs that run in place in its
+            // folder.
             if let Some((_, path)) = volume.strip_suffix(WRITABLE).and_then(|volume| volume.split_once('=')) {
                 let (project, _) = name.rsplit_once(':').unwrap_or_default();
                 let path = Path::new(path).canonicalize().unwrap_or_else(|_| path.into());

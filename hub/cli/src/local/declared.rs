@@ -1,4 +1,5 @@
-//! `forge hub secrets`, and the options with which `forge hub start` runs a node of a declared cluster.
+//! `forge hub secrets`, and the options with which `forge hub start` runs a node of a *declared* cluster: one that
+//! forms by itself, because every node is given the names of all nodes and a shared secret.
 
 use super::hub::{InitFlags, RunFlags};
 use super::signal;
@@ -36,7 +37,8 @@ Examples:
   forge hub secrets secrets --nodes hub1,hub2,hub3 --url https://localhost:7400
   forge hub secrets secrets --nodes hub1,hub2,hub3 --existing      then restart one node at a time";
 
-/// The options of `forge hub start` that declare a cluster.
+/// The options of `forge hub start` for a cluster that forms by itself: the names of all nodes, and their shared
+/// secret.
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct DeclaredFlags {
     /// Comma-separated names of all nodes, including this one, as HOST or HOST:PORT
@@ -62,7 +64,7 @@ impl DeclaredFlags {
             (None, None) => Ok(None),
             (Some(_), None) => Err(Failure::usage("`--nodes` needs the cluster's secret")
                 .with_fix(format!("pass `--secret-file` or set {SECRET_VARIABLE}; `forge hub secrets` makes one"))),
-            (None, Some(_)) => Err(Failure::usage("the cluster's secret needs the names of its nodes")
+            (None, Some(_)) => Err(Failure::usage("the cluster's secret was given without the names of its nodes")
                 .with_fix("pass `--nodes` or set FORGE_NODES")),
         }
     }
@@ -81,7 +83,8 @@ pub enum Creation {
     Interrupted,
 }
 
-/// Waits until the vacant directory `data` has become a node of the declared cluster, or a signal arrives.
+/// Initializes the empty data directory `data` as a node of the cluster whose nodes are `names`. This waits for other
+/// nodes, and returns `Creation::Interrupted` if a shutdown signal arrives first.
 ///
 /// # Errors
 /// Fails with [`forge_hub::node::init::InitError`].
@@ -104,13 +107,15 @@ pub async fn create_node(
 /// The options of `forge hub secrets`.
 #[derive(clap::Args, Debug)]
 pub struct SecretsOptions {
-    /// Directory for the files, which is created
+    /// Directory to write the files to; created if necessary
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Comma-separated names of all nodes, as HOST or HOST:PORT
     #[arg(long, value_name = "NAMES")]
     nodes: NodeNames,
-    /// Write only nodes.env, with a new secret for a cluster that exists already; it cannot found one
+    /// Write only nodes.env, with a new secret for a cluster that already exists
+    ///
+    /// This secret cannot be used to create a new cluster.
     #[arg(long)]
     existing: bool,
 }
@@ -138,7 +143,10 @@ pub fn write_secrets(global: &Global, options: &SecretsOptions) -> CommandResult
     if options.existing {
         let nodes = options.write_for_nodes(&ClusterSecret::new(rand::random(), None))?;
         output::object(global.format, &Written { nodes, ..Written::default() }, &WRITTEN[..1]);
-        output::note(global.format, "Give it to all nodes, and restart them one at a time. Recreate containers.");
+        output::note(
+            global.format,
+            "Give this file to all nodes, and restart them one at a time. Containers must be recreated instead.",
+        );
         return Ok(0);
     }
 

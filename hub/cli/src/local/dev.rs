@@ -39,7 +39,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const PORT_STEP: u16 = 10;
 /// The least memory that an agent that runs no tasks offers, so that it can still compute and spot-check shards.
 const AGENT_MEMORY_BYTES_MIN: u64 = 512 << 20;
-/// The least memory of the agent that runs only verified tasks: what a task gets by default.
+/// The minimum memory of the second agent, which exists to check the tasks of verified jobs. It equals what a task gets
+/// by default.
 const VERIFIER_MEMORY_BYTES_MIN: u64 = 1 << 30;
 const STATE_FILE: &str = "dev.json";
 
@@ -54,13 +55,20 @@ pub struct DevOptions {
     /// Number of agents; the first is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// How many of the agents run commands and Python functions; with 1, a second, small agent takes only verified tasks
+    /// How many of the agents run commands and Python functions
+    ///
+    /// With 1, a second, small agent runs only the tasks of verified jobs, because those have to be checked on another
+    /// agent.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub task_agents: u32,
-    /// CPUs that each agent offers [default: an equal share for each task agent, and 1 for the others]
+    /// CPUs that each agent offers [default: an equal share for each of the --task-agents, and 1 for the others]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: Option<u32>,
-    /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
+    /// How to confine commands and Python functions: `required`, `auto`, `container` or `off`
+    ///
+    /// With `required`, the agents run them only if they can restrict their access to files. With `auto`, they use the
+    /// best sandbox that this machine has, however weak. Use `container` inside a container that exists only for these
+    /// agents. `off` uses no sandbox.
     #[arg(long, value_name = "MODE", default_value_t)]
     pub sandbox: SandboxMode,
 
@@ -267,7 +275,8 @@ async fn start_agents(
         if number == 1 {
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
         }
-        // Verification needs a second agent. Other tasks stay off it, or their failures would be repeated there.
+        // Verification needs a second agent. Unverified tasks stay off that agent, or their failures would be rerun
+        // there.
         if number == 2 && !runs_tasks {
             config.only_verifies = true;
             config.memory_bytes = config.memory_bytes.max(VERIFIER_MEMORY_BYTES_MIN);
@@ -303,7 +312,8 @@ async fn start_agents(
     Ok(agents)
 }
 
-/// Returns the memory that agent `number` offers. Tasks can be large, so the agents that run none share a quarter.
+/// Returns the memory that agent `number`, counting from 1, offers. Tasks can need a lot of memory, so the agents that
+/// run no tasks share only a quarter of the machine's, and the task agents divide the rest.
 fn memory_share(machine_bytes: u64, number: u32, task_agent_count: u32, agent_count: u32) -> u64 {
     let other_count = agent_count - task_agent_count;
     let others_bytes = if other_count == 0 { 0 } else { machine_bytes / 4 };

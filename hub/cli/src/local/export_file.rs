@@ -7,16 +7,20 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Passes an export to `verifier`, and returns whether another could follow.
+/// Feeds the exported log in the file at `path` to `verifier`. Returns `true` if verification can continue with a
+/// following export, and `false` if it has stopped, for example at a fault.
 ///
 /// # Errors
 /// If the file cannot be read, has an unsupported format, or contains a corrupt snapshot.
 pub fn replay(verifier: &mut Verifier<'_>, path: &Path) -> Result<bool, Failure> {
     if is_json(path) {
-        let detail = format!("{} is JSON, and only an archive has the bytes that can be verified", path.display());
-        return Err(Failure::usage(detail)
-            .with_fix("export an archive with `forge audit export all.forge`")
-            .with_fix("verify that and get its JSON with `forge audit verify all.forge --write-json all.ndjson`"));
+        let detail = format!(
+            "{} is a JSON export, which cannot be verified; only a binary export (an archive) can",
+            path.display()
+        );
+        return Err(Failure::usage(detail).with_fix("export an archive with `forge audit export all.forge`").with_fix(
+            "to verify the archive and also get JSON, run `forge audit verify all.forge --write-json all.ndjson`",
+        ));
     }
     File::open(path).and_then(|file| exported::replay(verifier, file)).map_err(|error| failure(path, &error))
 }

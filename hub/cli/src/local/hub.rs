@@ -39,10 +39,10 @@ pub struct ListenFlags {
     /// Host name or IP address at which others reach this node; with a port, agents and peers use the next two
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise: Option<String>,
-    /// Address at which agents reach this node, if it differs
+    /// Address at which agents reach this node, if it differs from --advertise
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise_agents: Option<String>,
-    /// Address at which other nodes reach this node, if it differs
+    /// Address at which other nodes reach this node, if it differs from --advertise
     #[arg(long, value_name = "HOST[:PORT]")]
     pub advertise_peers: Option<String>,
 }
@@ -114,12 +114,15 @@ impl InitFlags {
 pub struct RunFlags {
     #[command(flatten)]
     pub addresses: ListenFlags,
-    /// Also look for the other nodes at this peer address, after they have moved (repeatable)
+    /// Extra address at which to look for the other nodes, if their addresses have changed (repeatable)
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     pub peer: Vec<String>,
     #[command(flatten)]
     pub tls: TlsFlags,
-    /// Memory for validating inputs, planning, checking results, reducing and past states (default: 1GiB)
+    /// Memory limit for the node's own computations (default: 1GiB)
+    ///
+    /// These are validating inputs, planning jobs, checking results, combining them into a job's result, and rebuilding
+    /// past states from the log.
     #[arg(long, value_name = "SIZE", value_parser = work_memory)]
     pub work_memory: Option<WorkMemory>,
     #[command(flatten)]
@@ -137,7 +140,7 @@ pub struct CorsFlags {
 }
 
 impl CorsFlags {
-    /// Replaces the origins of a node's configuration, if any are given.
+    /// Replaces the allowed CORS origins in a node's configuration, if `--cors-origin` was given.
     pub fn apply_to(&self, file: &mut NodeFile) {
         if !self.cors_origin.is_empty() {
             file.cors_origins.clone_from(&self.cors_origin);
@@ -205,7 +208,8 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
             })
         }
         Some(token) => {
-            // Even a mistyped token shows that this directory is not meant for a new hub.
+            // Mark the directory as joining before the token is parsed, so that a later `forge hub start` does not
+            // create a new hub here after a mistyped token.
             data_dir::begin_joining(data)?;
             let token: Token = token.parse().context("invalid join token")?;
             let node = init::join(data, &token, settings).await?.to_string();
@@ -214,8 +218,8 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
     }
 }
 
-/// Creates a team's hub, unless `data` has a node already. A new hub saves the addresses from `flags` in its
-/// configuration, so they are removed from `flags`.
+/// Creates a new hub for one team, unless the directory `data` already contains a node. A new hub saves the addresses
+/// from `flags` in its configuration, so they are removed from `flags`.
 ///
 /// # Errors
 /// Fails with [`init::InitError`], or if the port is in use.
@@ -272,8 +276,8 @@ pub fn storage_failed(what: &str, advice: &RecoveryAdvice) -> Failure {
     advice.fix.iter().fold(failure, |failure, fix| failure.with_fix(fix))
 }
 
-/// Runs a node until SIGTERM or SIGINT, and returns the exit code. Prints a line once REST is ready, or the next
-/// steps if it `is_for_team`.
+/// Runs a node until SIGTERM or SIGINT, and returns the exit code. Once the REST API is ready, it prints the node's
+/// addresses. If `is_for_team` is set, it prints how to add machines and colleagues instead.
 ///
 /// # Errors
 /// Fails if the node cannot start, or the cluster refuses it.

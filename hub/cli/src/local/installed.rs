@@ -1,6 +1,8 @@
-//! The program that is installed at this process's path: how a node questions it, and switches to it.
+//! Upgrades a running node to the `forge` binary that is installed at the path from which the node was started. The
+//! node runs that binary to ask for its version and to try the upgrade on a copy of the state, and finally replaces its
+//! own process with it.
 //!
-//! One release asks and the next one answers, so this interface is frozen:
+//! The running release sends these commands and the next release answers them, so this interface must never change:
 //!
 //! | Command | Standard input | Standard output |
 //! |---|---|---|
@@ -61,10 +63,11 @@ fn answer(question: &str) -> Result<()> {
     Ok(stdio::stdout(&json)?)
 }
 
-/// Whichever program is at the path from which this process was started.
+/// The `forge` binary at the path from which this process was started. Once an upgrade has been installed there, it is
+/// a newer release than the running one.
 pub struct Program {
     path: PathBuf,
-    /// Allows one trial at a time, because each takes as much memory as the state.
+    /// Allows one trial run of an upgrade at a time, because each takes as much memory as the hub's state.
     trials: Semaphore,
 }
 
@@ -72,9 +75,9 @@ impl Program {
     /// Finds this process's path. Call it at startup, before the file can have been replaced.
     ///
     /// # Errors
-    /// If the operating system does not tell.
+    /// Fails if the operating system cannot report the path of the running executable.
     pub fn locate() -> Result<Arc<Program>> {
-        let resolved = env::current_exe().context("finding this program")?;
+        let resolved = env::current_exe().context("finding the path of the forge executable")?;
         // Keep symbolic links unresolved, because many installers upgrade by pointing a link at another directory.
         let name = PathBuf::from(env::args_os().next().unwrap_or_default());
         let candidates = if name.components().count() > 1 {

@@ -9,14 +9,15 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// An export in JSON that is being written. It gets its name only when it is complete, and only its owner can read it.
+/// A JSON export of the log that is being written to a temporary file. The file is renamed to `path` only when it is
+/// complete, and only its owner can read it.
 pub struct JsonFile {
     path: PathBuf,
     pub exporter: Exporter,
     pub lines: Lines,
 }
 
-/// The lines so far, or the first error in writing one.
+/// A writer of JSON lines. After a write has failed, it holds that error instead, and ignores further lines.
 pub struct Lines(io::Result<BufWriter<NamedTempFile>>);
 
 impl Lines {
@@ -33,7 +34,8 @@ impl JsonFile {
     /// Starts a temporary file beside `path`.
     ///
     /// # Errors
-    /// If that folder is not writable, or `path` is an archive, which a slip in the arguments would otherwise replace.
+    /// Fails if the folder is not writable, or if `path` has contents other than JSON. That keeps swapped arguments
+    /// from overwriting an archive.
     pub fn create(path: &Path) -> Result<JsonFile, Failure> {
         if path.metadata().is_ok_and(|file| file.len() > 0) && !super::export_file::is_json(path) {
             return Err(Failure::usage(format!("`--write-json` would replace {}, which is not JSON", path.display())));
@@ -44,7 +46,7 @@ impl JsonFile {
         Ok(JsonFile { path: path.into(), exporter, lines: Lines(Ok(BufWriter::new(file))) })
     }
 
-    /// Adds the trailer, and gives the file its name.
+    /// Writes the export's closing line (the trailer), and renames the temporary file to its final path.
     ///
     /// # Errors
     /// If any line could not be written.

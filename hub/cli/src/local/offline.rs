@@ -22,7 +22,8 @@ enum Results {
     Discard,
 }
 
-/// What the auditor knows about the log from another source than the export.
+/// What the auditor knows about the log from a source other than the export: a hash that the log must reach. It shows
+/// that the export is the hub's real log.
 pub enum Expected {
     Head(Digest),
     /// A receipt whose signature has been checked.
@@ -54,7 +55,8 @@ impl FinalState {
     }
 }
 
-/// Returns the labelled lines of a report: its fault, or else what was and was not checked.
+/// Formats a verification report as pairs of label and text. They describe the fault that was found or, for a valid
+/// log, what was and was not checked.
 fn describe(report: &Report, expected: Option<&Expected>) -> Vec<(&'static str, String)> {
     if let Some(fault) = &report.fault {
         return vec![
@@ -105,13 +107,14 @@ fn describe(report: &Report, expected: Option<&Expected>) -> Vec<(&'static str, 
     lines
 }
 
-/// Says which other releases have to verify the export, if any.
+/// Returns a message that names the other releases of `forge` which must also verify the export, because this build
+/// cannot check all of its events. Returns `None` if no other release is needed.
 pub fn remaining_work(report: &Report) -> Option<String> {
     let releases = join(report.releases_needed(), " and ", |release| format!("release {release}"));
     if releases.is_empty() {
         return None;
     }
-    Some(format!("`forge audit verify` of {releases} has to check the same export"))
+    Some(format!("the same export must also be checked with `forge audit verify` of {releases}"))
 }
 
 fn describe_range(range: &CheckedRange) -> String {
@@ -145,7 +148,9 @@ fn not_checked(report: &Report) -> Vec<String> {
     }
     if report.untied_signatures > 0 {
         let signatures = counted(report.untied_signatures, "signature");
-        caveats.push(format!("the questions behind {signatures}, by agents of 0.2 or for results before the export"));
+        caveats.push(format!(
+            "the assignments behind {signatures}, which are from agents of release 0.2 or for results before the export"
+        ));
     }
     if report.unsigned_results > 0 {
         caveats.push(format!("{} that no agent has signed", counted(report.unsigned_results, "shard result")));
@@ -196,14 +201,15 @@ fn check_all(
         }
     }
     let mut report = verifier.finish();
-    // Give a more specific message if the expected head is just where the export's snapshot claims to start.
+    // Give a more specific message if the expected hash is the one stated in the snapshot that the export starts from.
+    // That match proves nothing about the snapshot's contents.
     let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
     if starts_at_head
         && let Some(fault) = &mut report.fault
         && fault.code == FaultCode::HeadMissing
     {
-        fault.detail = "the expected head is that of the snapshot, which it cannot confirm; list the export that \
-            ends there first, or expect a later head"
+        fault.detail = "the expected head is that of the snapshot that the export starts from, so it cannot confirm \
+            the snapshot's contents; list the preceding export first, or expect a later head"
             .into();
     }
     if let Some(Expected::Receipt(receipt)) = expected {
@@ -212,7 +218,9 @@ fn check_all(
     Ok(report)
 }
 
-/// Says why a receipt's head is missing from a log, or else compares the receipt with the state at that head.
+/// Checks a signed receipt against a verified log, and records any mismatch as the fault in `report`. If the log does
+/// not contain the receipt's hash, the fault says why. Otherwise, the receipt's statements are compared with the state
+/// at that point of the log.
 fn compare_with(receipt: &Receipt, report: &mut Report) {
     let subject = match &receipt.about {
         About::Job(job) => &job.facts.id,
@@ -221,7 +229,7 @@ fn compare_with(receipt: &Receipt, report: &mut Report) {
     let index = receipt.log.index;
     if let Some(fault) = report.fault.as_mut().filter(|fault| fault.code == FaultCode::HeadMissing) {
         let reason = if receipt.cluster != report.cluster.hex() {
-            "it is another cluster's, or has been rewritten from its start".into()
+            "the log belongs to another cluster, or has been rewritten from its start".into()
         } else if index <= report.start.events {
             format!("it starts after event {}; list the earlier exports first", report.start.events)
         } else if index > report.head.events {
@@ -237,7 +245,7 @@ fn compare_with(receipt: &Receipt, report: &mut Report) {
             let advice = "cannot confirm the snapshot that the export starts from; list the earlier exports first";
             (FaultCode::HeadMissing, format!("the receipt of {subject} {advice}"))
         } else if receipt.cluster != report.cluster.hex() || !is_confirmed(&receipt.about, state) {
-            (FaultCode::ReceiptDiffers, format!("the receipt of {subject} states other facts than the log has"))
+            (FaultCode::ReceiptDiffers, format!("the receipt of {subject} does not match what the log records"))
         } else {
             return;
         };
@@ -271,7 +279,8 @@ pub fn run(
         for range in report.ranges.iter().filter(|range| range.check == Check::Hashed) {
             let CheckedRange { first_index, last_index, release, .. } = range;
             output::warn(&format!(
-                "the JSON lacks events {first_index} to {last_index}, which only release {release} reads"
+                "the JSON file omits events {first_index} to {last_index}, because only release {release} can read \
+                 their format"
             ));
         }
     }

@@ -1,6 +1,7 @@
 //! Random host names for local dashboards.
 //!
-//! A browser sends a cookie to every port of its host, so whoever knew the name could link to a port of their own.
+//! A browser sends a host's cookies to every port of that host. If the dashboard had a known name such as `localhost`,
+//! another user of the machine could steal the login cookie with a link to a port of their own.
 
 /// The parent domain of the names. Browsers resolve them to loopback; see RFC 6761, section 6.3.
 pub const DOMAIN: &str = "forge.localhost";

@@ -53,7 +53,7 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
 fn report_other_releases(report: &Report, file: &Path) -> Result<(), Failure> {
     let is_unreadable = report.ranges.iter().all(|range| range.check == Check::Hashed);
     if is_unreadable && let Some(range) = report.ranges.last() {
-        let detail = format!("{} has no events in this build's cluster format", file.display());
+        let detail = format!("{} has no events in a format that this release of forge can read", file.display());
         let fix = format!("use `forge audit serve` of release {}", range.release);
         return Err(Failure::new(OTHER, "unsupported_format", detail).with_fix(fix));
     }

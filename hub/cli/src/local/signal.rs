@@ -13,8 +13,9 @@ const REBOOT_GRACE: Duration = Duration::from_secs(30);
 const REBOOT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the stream of SIGHUPs. From now on, neither they nor SIGUSR1 and SIGUSR2, which log rotation often sends,
-/// end the process. Nor does SIGXFSZ, so a write that exceeds the file size limit fails like any other.
+/// Returns a stream of SIGHUP signals. After this call, SIGHUP does not end the process, and neither do SIGUSR1 and
+/// SIGUSR2, which log rotation often sends. SIGXFSZ is ignored too, so a write that exceeds the file size limit returns
+/// an ordinary error.
 ///
 /// # Errors
 /// Fails if the signal handlers cannot be installed.

@@ -17,7 +17,8 @@ use forge_projections::genesis::PROJECT;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-/// Exists in the data directory until the set-up is complete, so that an interrupted one is repeated.
+/// A marker file that stays in the data directory until a new hub's first-time set-up is complete. If the next start
+/// finds it, the set-up is repeated.
 const PENDING_FILE: &str = "setup-pending";
 
 pub fn default_directory() -> Result<PathBuf, Failure> {
@@ -28,8 +29,8 @@ pub fn default_directory() -> Result<PathBuf, Failure> {
         .join("forge/hub"))
 }
 
-/// Fails if `data` has no hub but is meant for an existing one, so that neither a failed join nor a disk that is not
-/// mounted leads to a second hub.
+/// Fails if the directory `data` should contain a node of an existing hub but does not, because a join has failed or
+/// its disk is not mounted. Without this check, `forge hub start` would create a second hub there.
 pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
     if has_tried_to_join(data) {
         let detail = format!("{} was meant to join a cluster, but has not joined it", data.display());
@@ -66,14 +67,16 @@ pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
     Ok(init::found(data, TEAM, settings).await.map(drop)?)
 }
 
-/// What a set-up has created.
+/// What the first-time set-up of a hub has created: a CLI context, and the command that adds agents.
 pub struct SetUp {
     pub context: String,
     pub agent_command: String,
     agent_notice: String,
 }
 
-/// Completes the set-up of the hub that is listening on `listen`, and known to others as `url`, if it is pending.
+/// Performs the first-time set-up of a new hub: creates a token for agents, makes the project's credits unlimited, and
+/// saves a CLI context with a key for this user. The hub listens on `listen`, and others reach it at `url`. Returns
+/// `None` if no set-up is pending.
 pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Option<SetUp>, Failure> {
     if !data.join(PENDING_FILE).exists() {
         return Ok(None);
@@ -81,7 +84,8 @@ pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Opti
     let read = |name| {
         std::fs::read_to_string(data.join(name)).with_context(|| format!("reading {name} in {}", data.display()))
     };
-    // Loopback works whatever becomes of the machine's address, and whatever a proxy does with the advertised one.
+    // Connect through loopback, which keeps working if the machine's address changes or a proxy intercepts the
+    // advertised address.
     let local = if listen.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, listen.port()).into() } else { listen };
     let urls = vec![format!("https://{local}")];
     let ca_pem = read(CA_FILE)?;
@@ -125,7 +129,7 @@ async fn adopt_first_user(client: &forge_client::Client) -> Result<String, Failu
 /// Tells the user what is running, and what to do next.
 pub fn print_banner(url: &str, data: &Path, set_up: Option<&SetUp>) {
     output::err(&format!("Forge Hub is running at {url}, with its data in {}. Ctrl-C stops it.", data.display()));
-    output::err("With `install` instead of `start`, it survives logout and reboot.\n");
+    output::err("To run it as a service that survives logout and reboot, use `forge hub install` instead.\n");
     print_next_steps(set_up);
 }
 
@@ -137,5 +141,7 @@ pub fn print_next_steps(set_up: Option<&SetUp>) {
         ));
         output::err("Then, in another terminal on this machine:\n\n  forge run -- echo hello\n");
     }
-    output::err("`forge invite NAME` adds a colleague, and `forge invite --agent` prints a new line for machines.");
+    output::err(
+        "`forge invite NAME` adds a colleague, and `forge invite --agent` prints a command that adds machines.",
+    );
 }

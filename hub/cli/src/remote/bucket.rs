@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 
 pub const SCHEME: &str = "s3://";
-/// Size of each part of an upload. At this size, S3's limit of 10,000 parts exceeds the largest blob.
+/// Size of each part of a multipart upload. S3 allows 10,000 parts, which at this size is enough for the largest blob.
 const PART_BYTES: usize = 8 << 20;
 /// Timeout for a response. It includes sending a part, over a slow uplink that several uploads share.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -42,7 +42,7 @@ fn failure(url: &str, error: impl Into<anyhow::Error>) -> Failure {
     Failure::new(OTHER, "bucket_failed", format!("{url}: {}", causes(&error.into()))).with_fix(fix)
 }
 
-/// Returns our defaults, overridden by variables such as `AWS_PROXY_URL`.
+/// Returns the HTTP client options for S3: our defaults, overridden by environment variables such as `AWS_PROXY_URL`.
 fn client_options() -> ClientOptions {
     let defaults =
         ClientOptions::new().with_allow_http(true).with_timeout_disabled().with_read_timeout(RESPONSE_TIMEOUT);
@@ -107,7 +107,10 @@ impl Bucket {
             return Ok(vec![object]);
         }
         let listed: Vec<ObjectMeta> = self.store.list(Some(&self.key)).take(TREE_ENTRIES_MAX + 1).try_collect().await?;
-        ensure!(listed.len() <= TREE_ENTRIES_MAX, "it has more than {TREE_ENTRIES_MAX} objects");
+        ensure!(
+            listed.len() <= TREE_ENTRIES_MAX,
+            "the prefix has more than {TREE_ENTRIES_MAX} objects, which is the limit"
+        );
         let mut objects = Vec::new();
         for object in listed {
             // Skip folder markers, which are empty objects whose keys end with a slash. The listing drops that slash,
@@ -131,7 +134,8 @@ impl Bucket {
         }
     }
 
-    /// Uploads a file to a path below the prefix. Unless it `may_replace`, an object with other contents is an error.
+    /// Uploads `file` as the object `name` below this prefix. If that object already exists with different contents,
+    /// the upload fails unless `may_replace` is set.
     pub async fn put(&self, name: &str, file: &Path, may_replace: bool) -> std::io::Result<()> {
         let upload = async {
             let key = Key::parse(format!("{}/{name}", self.key))?;
@@ -142,7 +146,11 @@ impl Bucket {
                     existing.update(&part);
                 }
                 let is_same = existing.finalize() == forge_client::hash_file(file)?.0;
-                return if is_same { Ok(()) } else { Err(anyhow!("it already exists with different contents")) };
+                return if is_same {
+                    Ok(())
+                } else {
+                    Err(anyhow!("the object already exists with different contents"))
+                };
             }
             let mut reader = tokio::io::BufReader::with_capacity(PART_BYTES, tokio::fs::File::open(file).await?);
             let mut writer = BufWriter::with_capacity(self.store.clone(), key, PART_BYTES).with_max_concurrency(2);

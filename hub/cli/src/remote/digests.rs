@@ -1,4 +1,5 @@
-//! Remembers the digest of each version of a remote file, so that one that the hub has is not downloaded again.
+//! A local cache of the digest of each version of a remote file. It avoids downloading a file again if the hub already
+//! has its contents.
 //!
 //! The cache is set-associative, with one small file for each of its 65,536 sets. Losing an entry only costs a download.
 
@@ -7,19 +8,21 @@ use forge_tasks::command::Slice;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of entries in a set. A collision is likely with as few as 300 files.
+/// Maximum number of entries in one of the cache's 65,536 files. One entry would not be enough: with as few as 300
+/// remote files, two are likely to share a cache file.
 const ENTRIES_MAX: usize = 16;
 
-/// The cache in a folder.
+/// A cache, stored in the folder at this path, that maps versions of remote files to the digests of their contents.
 pub struct Digests(PathBuf);
 
 impl Digests {
-    /// Returns `None` if the user has no folder for caches.
+    /// Returns the current user's cache, or `None` if the user has no folder for caches.
     pub fn of_user() -> Option<Digests> {
         Some(Digests(crate::session::xdg_folder("XDG_CACHE_HOME", ".cache")?.join("forge/digests")))
     }
 
-    /// Returns the key of a version, which may contain credentials, and the file of its set.
+    /// Returns the cache key for a version of a remote file, and the path of the cache file for that key. The key is a
+    /// hash, because the version string may contain credentials.
     fn locate(&self, version: &str) -> (Digest, PathBuf) {
         let key = Digest::of(version.as_bytes());
         (key, self.0.join(&key.hex()[..4]))
@@ -43,7 +46,7 @@ impl Digests {
     }
 }
 
-/// Returns the entries of a set, newest first. A missing or damaged file has none.
+/// Returns the entries of one cache file, newest first. A missing or damaged file has none.
 fn read(path: &Path) -> Vec<(Digest, Slice)> {
     serde_json::from_slice(&fs::read(path).unwrap_or_default()).unwrap_or_default()
 }

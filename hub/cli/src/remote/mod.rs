@@ -1,6 +1,7 @@
-//! Files that are neither here nor on the hub: on a web server, in a bucket or in a registry.
+//! Input files that are on a web server, in an S3 bucket or in a container registry.
 //!
-//! This process copies them to the hub, so that its credentials stay here and the hub fetches no URL.
+//! The CLI downloads them and uploads them to the hub. That way, the user's credentials stay on this machine, and the
+//! hub never fetches a URL.
 
 pub mod bucket;
 mod digests;
@@ -116,7 +117,7 @@ impl RemoteFile {
         let mut sha256 = self.sha256.as_ref().map(|_| Sha256::new());
         while let Some(part) = parts.try_next().await? {
             if blake3.update(&part).count() > BLOB_BYTES_MAX {
-                return Ok(Err(anyhow!("it exceeds {}", bytes(BLOB_BYTES_MAX))));
+                return Ok(Err(anyhow!("the file exceeds the size limit of {}", bytes(BLOB_BYTES_MAX))));
             }
             if let Some(sha256) = &mut sha256 {
                 sha256.update(&part);
@@ -149,7 +150,7 @@ pub fn unreadable(name: &str, error: impl Into<anyhow::Error>) -> Failure {
     Failure::new(OTHER, "download_failed", format!("cannot read {name}: {}", causes(&error.into())))
 }
 
-/// Joins the causes of an error, except those that it quotes already.
+/// Formats an error and its chain of causes as one line, leaving out any cause whose text is already included.
 fn causes(error: &anyhow::Error) -> String {
     let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
     error.chain().map(ToString::to_string).reduce(add).unwrap_or_default()
@@ -161,12 +162,14 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
         .prefix("forge-")
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700))
         .tempdir();
-    created
-        .map_err(|error| Failure::usage(format!("cannot create a temporary directory: {error}")).with_fix("set TMPDIR"))
+    created.map_err(|error| {
+        Failure::usage(format!("cannot create a temporary directory: {error}"))
+            .with_fix("set TMPDIR to a writable directory")
+    })
 }
 
-/// Returns the blob of each file, after copying those that the project is not known to have. Messages call a file
-/// `noun`.
+/// Copies remote files to the hub, skipping those that the project is known to have, and returns the blob of each file.
+/// `noun` is the word for one file in progress messages.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
     // Each file's blob, if the local cache knows it. The others are filled in as they are copied.
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));

@@ -42,7 +42,8 @@ pub fn check(url: &str) -> Result<(), Failure> {
     }
 }
 
-/// Returns the file that a URL names, or the objects below a prefix. Each has its path below the URL, which may be empty.
+/// Returns the file that a URL names, or all objects below an S3 prefix. Each comes with its path relative to the URL,
+/// which is empty if the URL names the file itself.
 pub async fn files(url: &str) -> Result<Vec<(String, RemoteFile)>, Failure> {
     if url.starts_with(bucket::SCHEME) {
         return Bucket::open(url)?.files().await;

@@ -121,7 +121,8 @@ impl Contexts {
         })
     }
 
-    /// Adds a context as `base`, or as `base-2` and so on if that has another key, and switches to it. Returns its name.
+    /// Saves a context under the name `base`, makes it the current one, and returns the name. If a context with a
+    /// different API key has that name, `base-2`, `base-3` and so on are tried instead.
     pub fn add(base: &str, context: Context) -> Result<String, Failure> {
         let mut name = base.to_owned();
         let mut number = 1;

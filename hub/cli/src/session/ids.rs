@@ -1,6 +1,6 @@
 //! Resolves an argument to an object ID. Accepts an ID such as `j1842`, `last`, or an exact name.
 //!
-//! Only an ID can refer to somebody else's job.
+//! For jobs, a name and `last` match only the caller's own. Another user's job has to be given by its ID.
 
 use crate::terminal::fail::{Failure, NOT_FOUND};
 use crate::terminal::output::join;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 /// Maximum number of candidates listed for an ambiguous name.
 const CANDIDATES_MAX: usize = 10;
-/// How many of the newest objects are searched for a name to suggest.
+/// When a name is not found, this many of the newest objects are searched for a similar name to suggest.
 const SUGGESTED_FROM_MAX: usize = 200;
 
 pub fn is_group(text: &str) -> bool {
@@ -29,7 +29,8 @@ pub async fn job_or_group(client: &Client, text: &str) -> Result<String, Failure
     or_group(client, text, JOB.find(client, text).await).await
 }
 
-/// Falls back on the caller's group that is named `text`, if no job was `found`.
+/// Returns `found`, the outcome of looking up a job. If that outcome is "not found", returns the ID of the caller's job
+/// group named `text` instead, if there is one.
 pub async fn or_group(client: &Client, text: &str, found: Result<String, Failure>) -> Result<String, Failure> {
     match found {
         Err(missing) if missing.exit == NOT_FOUND => {
@@ -74,7 +75,8 @@ impl Named {
 }
 
 impl Resource {
-    /// Returns how to write the ID if `text` is a bare number, or a task as Slurm writes it, such as `46_3`.
+    /// Returns a "did you mean" hint with the proper ID if `text` is a bare number, or a task in Slurm's notation, such
+    /// as `46_3`.
     fn id_hint(&self, text: &str) -> Option<String> {
         let letter = self.letter;
         if let Ok(number) = text.parse::<u64>() {
@@ -102,7 +104,7 @@ impl Resource {
         }
         if is_job && is_group(text) {
             let fix = format!("name one of the jobs in `forge jobs --group {text}`");
-            return Err(Failure::usage(format!("{text} is a group, but this needs a single job")).with_fix(fix));
+            return Err(Failure::usage(format!("{text} is a group, but this command needs a single job")).with_fix(fix));
         }
         if is_job && let Some(id) = batch_job(client, text).await? {
             return Ok(id);
@@ -164,7 +166,7 @@ pub async fn provider(client: &Client, text: Option<&str>) -> Result<String, Fai
     match client.list::<Named>("/v1/providers", 2).await?.data.as_slice() {
         [only] => Ok(only.id.clone()),
         [] => Err(Failure::not_found("no providers found").with_fix("create one with `forge provider create NAME`")),
-        _ => Err(Failure::usage("no provider given").with_fix("name one of those in `forge provider list`")),
+        _ => Err(Failure::usage("no provider given").with_fix("name a provider; `forge provider list` shows them")),
     }
 }
 

@@ -18,10 +18,11 @@ use std::time::Duration;
 /// The name of the provider that stands for a team's own machines, and of the context for its hub.
 pub const TEAM: &str = forge_projections::genesis::TEAM;
 const PREFIX: &str = "fi_";
-/// Timeout for finding out who has issued the certificate of a URL.
+/// Timeout for the test request that finds out whether a URL's certificate is from the hub's CA or a public one.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A context that can be pasted. It is as secret as the API key in it.
+/// The hub's URLs, its CA certificate and an API key, which a colleague pastes as one string to connect. It must be
+/// kept as secret as the key.
 #[derive(Serialize, Deserialize)]
 pub struct Invitation {
     pub urls: Vec<String>,
@@ -30,7 +31,8 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Returns an invitation with those of `urls` that suit another machine.
+    /// Returns an invitation with the `urls` that work from another machine. Loopback URLs are left out, unless there
+    /// are no others.
     ///
     /// A client trusts either the hub's CA or the system's. So if a reverse proxy has a certificate that the
     /// system trusts, the invitation names only that proxy, and no CA.
@@ -52,7 +54,9 @@ impl Invitation {
     }
 
     pub fn encode(&self) -> String {
-        PREFIX.to_owned() + &BASE64_URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).expect("it consists of strings"))
+        PREFIX.to_owned()
+            + &BASE64_URL_SAFE_NO_PAD
+                .encode(serde_json::to_vec(self).expect("an invitation consists of strings, so it can be serialized"))
     }
 
     pub fn decode(text: &str) -> Result<Invitation, Failure> {
@@ -89,7 +93,8 @@ fn is_loopback(url: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Returns whether a hub responds at `url` with a certificate from this CA, or else from one of the system's.
+/// Returns whether a hub responds at `url` with a trusted certificate. With `ca_pem`, only that CA is trusted, and
+/// without it the system's CAs are.
 async fn responds(url: &str, ca_pem: Option<&str>) -> bool {
     let config = Config { nodes: vec![url.into()], ca_pem: ca_pem.map(Into::into), ..Config::default() };
     let Ok(client) = Client::new(config) else { return false };
@@ -97,14 +102,14 @@ async fn responds(url: &str, ca_pem: Option<&str>) -> bool {
     client.send(Request { retry_for: Duration::ZERO, ..Request::get("/version") }).await.is_ok()
 }
 
-/// A line that someone can paste to join.
+/// A shell command that a colleague, or a machine's owner, pastes to join the hub.
 #[derive(Serialize)]
 pub struct Line {
     pub command: String,
-    /// The ID of the key or the enrolment token in it.
+    /// The ID of the API key or enrolment token that the command contains.
     pub id: String,
     pub expires_at: Option<String>,
-    /// A note on what the holder of the line can do, and for how long.
+    /// A warning to print with the command: what anyone who has the command can do, and for how long.
     pub notice: String,
 }
 
@@ -126,7 +131,8 @@ pub async fn team_provider(client: &Client) -> Result<String, Failure> {
     Ok(provider.id)
 }
 
-/// Returns a line that makes any number of machines agents of a project.
+/// Creates a reusable enrolment token, and returns the shell command with which any number of machines can join as
+/// agents for `project`.
 pub async fn for_machines(client: &Client, project: &Project, ttl: Option<String>) -> Result<Line, Failure> {
     let provider = team_provider(client).await?;
     client.allow_provider(&project.id, &provider).await?;

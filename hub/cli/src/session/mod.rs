@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What a question about blobs does to those that the project has.
+/// Whether asking the hub which blobs are missing also protects the existing blobs from deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ExistingBlobs {
     /// The blobs are kept for the next job, so that the client need not upload them again.
@@ -74,9 +74,10 @@ impl Session {
         Ok(Session { client, global, notices, key_id })
     }
 
-    /// Tells a person about the other keys of their user, whose holders can do all that they can.
+    /// Warns if the current user has other API keys, because anyone who has such a key can act as that user.
     ///
-    /// Whoever invites a person can accept the invitation first, keep that key, and pass on a second invitation.
+    /// This exposes an attack: the inviter could accept the invitation, keep the resulting key, and send the invited
+    /// person a second invitation for the same user.
     pub async fn warn_of_other_keys(&self) {
         let keys = match self.client.list::<Key>("/v1/keys?state=active,invited", usize::MAX).await {
             Ok(page) => page.data,
@@ -89,10 +90,13 @@ impl Session {
         let others = Vec::from_iter(others.map(|key| format!("{} (created {})", key.id, key.created_at)));
         if !others.is_empty() {
             output::warn(&format!(
-                "your user has other keys, whose holders can act as you, also on machines that run your jobs in place: {}",
+                "your user has other keys, whose holders can act as you, including on machines that run your jobs \
+                 under your own account: {}; revoke any that you do not know with `forge key revoke`",
                 others.join(", ")
             ));
-            output::err("  help: see `forge key list`, and end any that is not yours with `forge key revoke ID`");
+            output::err(
+                "  help: see `forge key list`, and revoke any key that is not yours with `forge key revoke ID`",
+            );
         }
     }
 

@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of indexes that lead to a manifest.
+/// Maximum number of nested OCI indexes that are followed to find an image's manifest.
 const NESTING_MAX: usize = 4;
 
 /// Returns the file that a value of `--image` names, or `None` if it names an image in a registry.
@@ -70,12 +70,15 @@ impl Archive {
             path = temporary.join("image.tar");
             let mut plain = flate2::read::MultiGzDecoder::new(compressed).take(BLOB_BYTES_MAX);
             let bytes = std::io::copy(&mut plain, &mut File::create(&path)?)?;
-            ensure!(bytes < BLOB_BYTES_MAX, "it is too large to decompress here");
+            ensure!(
+                bytes < BLOB_BYTES_MAX,
+                "the decompressed archive exceeds the size limit; decompress it with gunzip first"
+            );
         }
         let mut members = BTreeMap::new();
         let mut links = Vec::new();
         for entry in tar::Archive::new(File::open(&path)?).entries_with_seek()? {
-            let entry = entry.context("it is not a tar file")?;
+            let entry = entry.context("the file is not a tar file")?;
             let name = entry.path()?.to_string_lossy().trim_start_matches("./").to_owned();
             let start = entry.raw_file_position();
             let Some(target) = entry.link_name()? else {
@@ -96,7 +99,7 @@ impl Archive {
     }
 
     fn range(&self, name: &str) -> Result<Range<u64>> {
-        self.members.get(name).cloned().with_context(|| format!("it has no `{name}`"))
+        self.members.get(name).cloned().with_context(|| format!("the archive has no `{name}`"))
     }
 
     /// Returns the contents of a small member, such as a manifest.
@@ -108,7 +111,7 @@ impl Archive {
         Ok(contents)
     }
 
-    /// Returns the names of the configuration and of the layers.
+    /// Returns the paths, within the archive, of the image's configuration file and of its layers.
     fn image(&self, architecture: &str) -> Result<(String, Vec<String>)> {
         let parse = |name: &str| {
             serde_json::from_slice::<Value>(&self.read(name)?).with_context(|| format!("`{name}` is not JSON"))
@@ -117,7 +120,7 @@ impl Archive {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         // Docker's format lists the files directly.
         if self.members.contains_key("manifest.json") {
-            let [image] = &list(&parse("manifest.json")?)[..] else { bail!("it must have exactly one image") };
+            let [image] = &list(&parse("manifest.json")?)[..] else { bail!("the archive must have exactly one image") };
             return Ok((text(&image["Config"]), list(&image["Layers"]).iter().map(text).collect()));
         }
 
@@ -133,7 +136,7 @@ impl Archive {
             let [entry] = &entries[..] else { break };
             document = parse(&blob_path(entry))?;
         }
-        ensure!(document.get("layers").is_some(), "it must have exactly one image for {architecture}");
+        ensure!(document.get("layers").is_some(), "the archive must have exactly one image for {architecture}");
         Ok((blob_path(&document["config"]), list(&document["layers"]).iter().map(blob_path).collect()))
     }
 }

@@ -1,4 +1,5 @@
-//! Has micromamba choose the packages of a conda environment, and pip the wheels of its `pip:` section.
+//! Resolves a conda environment to package files: micromamba chooses the conda packages, and pip the wheels for the
+//! `pip:` section.
 
 use super::Found;
 use super::environment_file::EnvironmentFile;
@@ -64,13 +65,16 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
     for text in given {
         let file = if is_file(text) { read(text)? } else { EnvironmentFile::default() };
         if file.explicit.is_some() && given.len() > 1 {
-            return Err(Failure::usage(format!("{text} is an explicit list, to which nothing can be added")));
+            return Err(Failure::usage(format!(
+                "{text} is an explicit list of conda packages, so it cannot be combined with another `--conda`"
+            )));
         }
         // Keep this file's `pip:` section, and fail if an earlier file had one too.
         if !file.pip.is_empty()
             && let Some((first, _)) = pip_section.replace((text, file.pip))
         {
-            return Err(Failure::usage(format!("both {first} and {text} have a `pip:` section")).with_fix("merge them"));
+            return Err(Failure::usage(format!("both {first} and {text} have a `pip:` section"))
+                .with_fix("merge them into one `pip:` section"));
         }
         explicit_urls = file.explicit;
         list.variables.extend(file.variables);
@@ -92,7 +96,11 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
         };
         // The list may be untrusted, so it must not be able to upload arbitrary local files.
         if !is_package(local.as_deref().unwrap_or(name.as_ref()), architecture) {
-            return Err(Failure::usage(format!("{name} is not a package for {}", platform(architecture))));
+            return Err(Failure::usage(format!(
+                "{name} is not a package for {} (expected a .conda or .tar.bz2 file in that platform's folder or in \
+                 noarch)",
+                platform(architecture)
+            )));
         }
         let file = match local {
             Some(path) => {
@@ -169,7 +177,7 @@ async fn wheels(
         .await
 }
 
-/// Returns whether a path names a conda archive in a channel's folder for this architecture, or for all.
+/// Returns whether a path names a conda package file in a channel's folder for this architecture, or in `noarch`.
 fn is_package(path: &Path, architecture: &str) -> bool {
     let is_archive = [".conda", ".tar.bz2"].iter().any(|end| path.to_string_lossy().ends_with(end));
     is_archive

@@ -1,4 +1,5 @@
-//! Reads what micromamba's solver leaves out of an environment file. Each key is either honoured or reported.
+//! Reads the parts of a conda environment file that micromamba's solver ignores, such as `pip:` and `variables`. Every
+//! key either takes effect or produces a warning.
 
 use anyhow::{Context as _, bail, ensure};
 use forge_tasks::command::software::{CondaList, is_task_variable};
@@ -41,7 +42,8 @@ impl EnvironmentFile {
         let CondaList { packages, wheels, variables } = CondaList::parse(text).context("invalid variables")?;
         ensure!(
             wheels.is_empty(),
-            "it names wheels, but not where they come from; pass the environment file, or the output of `forge software resolve`"
+            "the file names wheels, but not where they come from; pass the environment file, or the output of `forge \
+             software resolve`"
         );
         let pip = text.lines().filter_map(|line| line.strip_prefix(LOCKED_PIP_PREFIX));
         let pip = pip.filter(|line| line.contains(" @ ") || line.contains("==")).map(String::from).collect();
@@ -62,7 +64,9 @@ impl EnvironmentFile {
                 "dependencies" => file.add_sections(dependencies)?,
                 "name" => file.name = Some(scalar(value).context("`name` must be a string")?),
                 "variables" => file.add_variables(text)?,
-                "prefix" => file.ignore("prefix", "each agent chooses its own, which tasks find in CONDA_PREFIX"),
+                "prefix" => {
+                    file.ignore("prefix", "each agent chooses its own prefix, which tasks find in CONDA_PREFIX")
+                }
                 "platforms" => file.ignore("platforms", "packages are chosen for the agents' platform"),
                 key => file.ignore(key, "expected `name`, `channels`, `dependencies` or `variables`"),
             }

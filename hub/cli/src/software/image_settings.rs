@@ -5,8 +5,8 @@
 use forge_tasks::command::software::is_task_variable;
 use serde_json::Value;
 
-/// The keys that have no effect on `docker run IMAGE COMMAND` either. The command replaces `Cmd`, and the others
-/// describe the image or how it was built.
+/// Keys of an image's configuration that are ignored without a warning, because `docker run IMAGE COMMAND` ignores them
+/// too. The command replaces `Cmd`, and the other keys describe the image or how it was built.
 const INERT: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Domainname Hostname Image Labels OnBuild \
     OpenStdin Shell StdinOnce Tty";
 
@@ -35,13 +35,15 @@ fn why_ignored(key: &str, value: &Value) -> Option<&'static str> {
         "Env" => None,
         "WorkingDir" if value == "/" => None,
         "StopSignal" if value == "SIGTERM" => None,
-        "Entrypoint" => Some("start the command with it if it is needed"),
+        "Entrypoint" => Some("if the entrypoint is needed, put it at the start of the command"),
         "WorkingDir" => Some("a task starts in its own folder, so name the image's files by absolute paths"),
         "User" => Some("a task runs as an unprivileged user"),
         "Volumes" => Some("a task can write only its own folder, HOME, /tmp and the job's volumes"),
         "ExposedPorts" => Some("no ports are published"),
-        "StopSignal" | "StopTimeout" => Some("a task gets SIGTERM, and the job's grace period"),
-        "Healthcheck" => Some("a task is judged by its exit code"),
+        "StopSignal" | "StopTimeout" => {
+            Some("a task is always stopped with SIGTERM, and has the job's grace period to exit")
+        }
+        "Healthcheck" => Some("health checks are not run, and a task is judged by its exit code"),
         _ if INERT.split(' ').any(|inert| inert == key) => None,
         _ => Some("it is not supported"),
     }

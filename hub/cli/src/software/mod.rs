@@ -1,4 +1,5 @@
-//! `--image`, `--conda` and `--packages`: resolves the software of a job, and copies what the hub does not have of it.
+//! `--image`, `--conda` and `--packages`: resolves a job's software to exact files, and uploads the files that the hub
+//! does not have yet.
 
 mod archive;
 mod conda;
@@ -41,7 +42,7 @@ pub struct SoftwareOptions {
 
 #[derive(clap::Subcommand)]
 pub enum Verb {
-    /// Copy an image or packages to the hub, and print an exact record of them
+    /// Copy an image or packages to the hub, and print their exact versions as JSON for reuse
     Resolve(Resolve),
 }
 
@@ -51,17 +52,18 @@ pub enum Verb {
   forge software resolve --conda environment.yml > tools.json
   forge run --conda tools.json -- samtools version
 
-`forge run` resolves its software by itself. Use this to give several jobs exactly the same. The
+`forge run` resolves its software by itself. Use this to give several jobs the same versions. The
 hub keeps the files for a day, and for as long as it keeps a job that has used them.")]
 pub struct Resolve {
     #[command(flatten)]
     software: SoftwareOptions,
-    /// The agents' processor [default: this machine's]
+    /// CPU architecture of the agents that will run the software [default: this machine's]
     #[arg(long, value_parser = ["amd64", "arm64"])]
     architecture: Option<String>,
 }
 
-/// Like [`Software`], with files that have yet to be copied.
+/// A container image or conda environment that has been resolved to a list of files, which have not been copied to the
+/// hub yet. Copying them yields a [`Software`].
 struct Found {
     name: String,
     architecture: String,
@@ -78,7 +80,7 @@ impl Found {
         let [os, architecture] = ["os", "architecture"].map(|field| parsed[field].as_str().unwrap_or("unknown"));
         anyhow::ensure!(
             os == "linux" && matches!(architecture, "amd64" | "arm64"),
-            "it is for {os}/{architecture}; expected linux/amd64 or linux/arm64"
+            "the image is for {os}/{architecture}; expected linux/amd64 or linux/arm64"
         );
         for warning in image_settings::warnings(&parsed["config"]) {
             output::warn(&forge_api::text::clean(&warning, WARNING_BYTES_MAX));
@@ -87,7 +89,8 @@ impl Found {
     }
 }
 
-/// Returns the architecture of the agents with a CPU class.
+/// Returns the architecture (`amd64` or `arm64`) of the agents that have this CPU class. Without a class, returns this
+/// machine's architecture.
 pub fn architecture(cpu_class: Option<&str>) -> &'static str {
     match cpu_class {
         Some("neon") => "arm64",
@@ -102,13 +105,14 @@ impl SoftwareOptions {
         packages::VirtualEnvironment::read(&self.packages)
     }
 
-    /// Returns the image or the conda packages that were asked for, which is empty if there are none.
+    /// Returns the values of `--image` or `--conda`, joined with commas. The string is empty if neither option was
+    /// given.
     pub fn given(&self) -> String {
         output::join(self.image.iter().chain(&self.conda), ", ", String::clone)
     }
 
-    /// Checks that the files named by `--image` and `--conda` can be read. Returns `true` if the software has already
-    /// been resolved, which shows in its file being JSON.
+    /// Checks that the files named by `--image` and `--conda` can be read. Returns `true` if such a file is JSON, which
+    /// means that it is the output of `forge software resolve` and needs no further resolving.
     pub fn check_files(&self) -> Result<bool, Failure> {
         let image = self.image.iter().filter_map(|image| archive::path(image));
         for path in image.chain(self.conda.iter().filter(|text| conda::is_file(text)).map(Path::new)) {
@@ -119,7 +123,11 @@ impl SoftwareOptions {
             let is_json = first_byte == *b"{";
             if is_json {
                 if self.conda.len() > 1 {
-                    let detail = format!("{} has been resolved, so nothing can be added to it", path.display());
+                    let detail = format!(
+                        "{} has been resolved by `forge software resolve`, so it cannot be combined with another \
+                         `--conda`",
+                        path.display()
+                    );
                     return Err(Failure::usage(detail));
                 }
                 return Ok(true);
@@ -163,11 +171,11 @@ impl SoftwareOptions {
 fn read_resolved(path: &str) -> Result<Software, Failure> {
     let read = std::fs::read(path).and_then(|text| Ok(serde_json::from_slice(&text)?));
     read.map_err(|error| {
-        Failure::usage(format!("cannot read {path}: {error}")).with_fix("write it with `forge software resolve`")
+        Failure::usage(format!("cannot read {path}: {error}")).with_fix("create the file with `forge software resolve`")
     })
 }
 
-/// `forge software resolve`.
+/// Runs `forge software resolve`: copies the software to the hub, and prints its exact description as JSON.
 pub async fn resolve(session: &Session, Resolve { software, architecture }: Resolve) -> CommandResult {
     if !software.packages.is_empty() {
         output::json(&json!(software.requirements()?.resolve(session).await?));

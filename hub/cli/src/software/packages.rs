@@ -12,7 +12,8 @@ use std::process::Command;
 
 const PROJECT_FILE: &str = "pyproject.toml";
 const LOCK_FILE: &str = "uv.lock";
-/// A value that ends in one of these names a file, although it would be valid as the name of a package.
+/// A value of `--packages` with one of these extensions is treated as a file, although it would also be a valid package
+/// name.
 const EXTENSIONS: [&str; 4] = [".txt", ".in", ".toml", ".lock"];
 
 /// The fields of a command's spec that describe its virtual environment.
@@ -47,7 +48,7 @@ impl VirtualEnvironment {
         } else if value.ends_with(".json") {
             let record = std::fs::read(path).context("cannot read the file")?;
             let record: VirtualEnvironment =
-                serde_json::from_slice(&record).context("write it with `forge software resolve`")?;
+                serde_json::from_slice(&record).context("expected a JSON file written by `forge software resolve`")?;
             packages.extend(record.packages.unwrap_or_default());
             self.python = record.python.or(self.python.take());
         } else if EXTENSIONS.iter().any(|extension| value.ends_with(extension)) {
@@ -60,14 +61,16 @@ impl VirtualEnvironment {
             );
             packages.push(value.into());
         }
-        // The order is irrelevant to an agent, so it must not prevent reuse either.
+        // Sort the packages, so that the same requirements in another order give the same spec and do not prevent
+        // reuse.
         packages.sort();
         packages.dedup();
         Ok(())
     }
 }
 
-/// Returns the folder of the project that `path` names, by that folder or by one of the project's two files.
+/// Returns the folder of the Python project that `path` refers to, or `None` if there is none. `path` may be the folder
+/// itself, its `pyproject.toml` or its `uv.lock`.
 fn project_folder(path: &Path) -> Option<&Path> {
     if path.join(PROJECT_FILE).is_file() {
         return Some(path);
@@ -84,7 +87,8 @@ fn of_project(folder: &Path) -> anyhow::Result<Vec<String>> {
     let settings: toml::Table = toml::from_str(&std::fs::read_to_string(folder.join(PROJECT_FILE))?)?;
     let declared = settings.get("project").and_then(|project| project.get("dependencies"));
     let declared = declared.context("the project has no `project.dependencies`; name a requirements file instead")?;
-    // On an index, the name of a dependency that has its own source may belong to a stranger.
+    // Without a lock file, a dependency from `tool.uv.sources` would be looked up by name on the package index, where
+    // that name may belong to a stranger.
     let sources = settings.get("tool").and_then(|tool| tool.get("uv")?.get("sources"));
     ensure!(sources.is_none(), "the project has `tool.uv.sources`, but no {LOCK_FILE}; run `uv lock`");
     parse(&Vec::<String>::deserialize(declared.clone())?.join("\n"), folder)
@@ -95,14 +99,15 @@ fn export_lock(folder: &Path) -> anyhow::Result<String> {
     let uv = forge_agent::Pythons::default().find_uv().context("reading a lock file needs uv on the PATH")?;
     let mut export = Command::new(uv);
     export.args(["export", "--frozen", "--offline", "--color=never", "--no-default-groups", "--no-emit-project"]);
-    // The folder of a bare file name is empty.
+    // Start from `.`, because `folder` is empty if the user gave a bare file name.
     export.current_dir(Path::new(".").join(folder));
     let exported = export.output().context("cannot run uv")?;
     ensure!(exported.status.success(), "`uv export` failed: {}", String::from_utf8_lossy(&exported.stderr).trim());
     Ok(String::from_utf8(exported.stdout)?)
 }
 
-/// Returns the minor version in a project's `.python-version`, unless that names something else, such as an environment.
+/// Returns the Python version, such as `3.12`, from a project's `.python-version` file. Returns `None` if the file is
+/// missing, or names something else, such as an environment.
 fn pinned_python(folder: &Path) -> Option<String> {
     let text = std::fs::read_to_string(folder.join(".python-version")).ok()?;
     let rest = text.lines().find_map(|line| line.strip_prefix("3."))?;
@@ -115,9 +120,11 @@ fn parse(text: &str, folder: &Path) -> anyhow::Result<Vec<String>> {
     let mut lines = Requirements::default();
     lines.add(text, folder)?;
     for option in &lines.options {
-        // The option's value may contain a password.
+        // Print only the option's name, because its value may contain a password.
         let name = option.split([' ', '=', ':']).next().unwrap_or_default();
-        output::warn(&format!("{name} in the requirements has no effect: set it for uv, here and on the agents"));
+        output::warn(&format!(
+            "{name} in the requirements has no effect: set it in uv's configuration, on this machine and on the agents"
+        ));
     }
     let mut packages = Vec::new();
     for line in &lines.packages {

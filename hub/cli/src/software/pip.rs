@@ -1,7 +1,8 @@
-//! Turns a `pip:` section into wheels.
+//! Turns the `pip:` section of a conda environment file into wheels.
 //!
-//! What pip installs depends on the conda packages that it finds. So the environment is created in a temporary folder,
-//! its own pip runs there as it would for conda, and whatever that has added is then fetched or built as a wheel.
+//! What pip installs depends on the conda packages that are already present. So the conda environment is created in a
+//! temporary folder, and its own pip installs the requirements there. Each package that pip has added is then
+//! downloaded or built as a wheel.
 
 use super::requirements::Requirements;
 use anyhow::{Context as _, ensure};
@@ -24,7 +25,8 @@ const PIP_VERSION_MIN: (u32, u32) = (20, 1);
 /// 1980, the earliest date in a ZIP file. With a fixed date, the same source gives the same wheel.
 pub(super) const SOURCE_DATE_EPOCH: &str = "315532800";
 
-/// A temporary copy of an environment. All paths are absolute.
+/// A temporary conda environment on this machine, in which pip runs to find out which wheels are needed. All paths are
+/// absolute.
 pub struct StagingEnvironment<'a> {
     pub micromamba: &'a Path,
     /// An empty folder, which receives the environment and the wheels.
@@ -56,7 +58,12 @@ impl StagingEnvironment<'_> {
         let mut wheel = self.pip("wheel", &requirements.options, &pins)?;
         run("pip wheel", wheel.args(["--no-deps", "--wheel-dir"]).arg(self.scratch.join("wheels"))).await?;
         let wheels = self.find("wheels/*.whl")?;
-        ensure!(wheels.len() == pins.len(), "pip made {} wheels of {} packages", wheels.len(), pins.len());
+        ensure!(
+            wheels.len() == pins.len(),
+            "pip made {} wheels for {} packages; expected one wheel per package",
+            wheels.len(),
+            pins.len()
+        );
         Ok(wheels)
     }
 
@@ -124,7 +131,10 @@ fn version(text: &str) -> Option<(u32, u32)> {
 fn pin(metadata: &Path) -> anyhow::Result<String> {
     let stem = metadata.file_stem().unwrap_or_default().to_string_lossy();
     let mut parts = stem.split('-');
-    let (name, version) = parts.next().zip(parts.next()).with_context(|| format!("{stem} has no version"))?;
+    let (name, version) = parts
+        .next()
+        .zip(parts.next())
+        .with_context(|| format!("the metadata folder of the pip package {stem} has no version in its name"))?;
     // Reject a package without `.dist-info`. It does not record its origin, so pinning it by name could fetch a
     // different package from the index.
     ensure!(
@@ -139,7 +149,8 @@ fn pin(metadata: &Path) -> anyhow::Result<String> {
     Ok(format!("{name} @ {}", url.with_context(|| format!("pip did not record the URL of {name}"))?))
 }
 
-/// Returns the user's own lines for a pinned package if they have hashes, so that pip checks its second download too.
+/// Returns the requirement with which to download a pinned package. That is the user's own `lines` for the package if
+/// they have `--hash` options, so that pip checks the download against them, and otherwise `pin`.
 fn with_hashes(pin: String, lines: &[String]) -> String {
     let name = package_name(&pin);
     let hashed = lines.iter().filter(|line| line.contains("--hash") && package_name(line) == name);
@@ -167,7 +178,8 @@ fn direct_url(origin: &Value) -> Option<String> {
     Some(url)
 }
 
-/// Runs one step with a time limit. If it fails, the error quotes the end of its stderr.
+/// Runs an external command with a time limit. If it fails, the error calls it `name`, and quotes the end of its
+/// stderr.
 pub(super) async fn run(name: &str, command: &mut Command) -> anyhow::Result<()> {
     let output = tokio::time::timeout(STEP_TIME_MAX, command.stdin(Stdio::null()).kill_on_drop(true).output())
         .await

@@ -4,7 +4,7 @@ use anyhow::{Context as _, ensure};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Maximum number of included files, which also ends a cycle.
+/// Maximum number of files that `-r` lines may include. The limit also stops files that include each other in a cycle.
 const FILES_MAX: usize = 64;
 const BUILD_OPTIONS: [&str; 3] = [" --config-settings", " --global-option", " --install-option"];
 
@@ -53,10 +53,14 @@ impl Requirements {
 
     /// Adds the lines of the file that a `-r` line names.
     fn include(&mut self, name: &str, folder: &Path) -> anyhow::Result<()> {
-        // pip could read a URL, but the indexes that it names would not apply to the wheels.
+        // Reject URLs. pip could read one, but any package index named in that file would be unknown when the wheels
+        // are fetched.
         let path = folder.join(local_path(name).context("`-r` must name a local file; download it first")?);
         self.file_count += 1;
-        ensure!(self.file_count <= FILES_MAX, "more than {FILES_MAX} files are included; does {name} include itself?");
+        ensure!(
+            self.file_count <= FILES_MAX,
+            "more than {FILES_MAX} files are included with `-r`; does {name} include itself?"
+        );
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         self.add(&text, path.parent().unwrap_or(folder))
     }
@@ -68,7 +72,8 @@ fn value_of<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
     Some(value.trim_start_matches('=').trim().trim_matches(['"', '\'']))
 }
 
-/// Makes a path independent of the file that names it, because pip reads these lines from another folder.
+/// Resolves a path in a requirements file against that file's `folder`, because pip reads the line from another folder.
+/// A URL, or a path that does not exist, is returned unchanged.
 fn locate(name: &str, folder: &Path) -> String {
     match local_path(name).map(|path| folder.join(path)) {
         Some(path) if path.exists() => format!("\"{}\"", path.display()),

@@ -1,6 +1,7 @@
 //! Chooses the versions of Python packages on this machine, and builds those that have no wheel.
 //!
-//! Agents run no package's code in a build. Left to themselves, they would fall back on any old version that has a wheel.
+//! Agents never build a package, because a build runs the package's code. Without this step, an agent would silently
+//! fall back on whichever old version has a wheel.
 
 use super::packages::VirtualEnvironment;
 use super::pip::{SOURCE_DATE_EPOCH, run};
@@ -16,7 +17,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
-/// Without a version of Python, the result covers the oldest of these that the requirements allow, and all later ones.
+/// The Python versions to try, oldest first, if the job names none. Packages are resolved for the first version that
+/// the requirements allow, and for all later ones.
 const PYTHON_VERSIONS: [&str; 5] = ["3.10", "3.11", "3.12", "3.13", "3.14"];
 
 /// A `pylock.toml`. Source: PEP 751.
@@ -58,7 +60,8 @@ fn suits_agents(wheel: &str) -> bool {
 }
 
 impl VirtualEnvironment {
-    /// Pins the requirements and all their dependencies, and uploads a wheel of each that has none on the index.
+    /// Pins the requirements and all their dependencies to exact versions. For each package that has no suitable wheel
+    /// on the index, builds one and uploads it to the hub.
     pub async fn resolve(mut self, session: &Session) -> Result<VirtualEnvironment, Failure> {
         let built = self.pin().await.map_err(|error| Failure::usage(format!("`--packages`: {error:#}")))?;
         for (requirement, path) in built {
@@ -86,7 +89,7 @@ impl VirtualEnvironment {
             let name = wheel.to_string_lossy();
             ensure!(
                 suits_agents(&name),
-                "{} has compiled code but no wheel for Linux; submit from Linux",
+                "{} has compiled code but no wheel for Linux; submit from Linux, so that the wheel can be built there",
                 package.pin()
             );
             // Compiled code needs the version of Python that it was built for.
@@ -107,7 +110,8 @@ async fn lock(uv: &Path, packages: &[String], python: Option<&str>) -> anyhow::R
     let (excluded, wanted): (Vec<&str>, Vec<&str>) =
         packages.iter().map(String::as_str).partition(|package| package.ends_with(EXCLUDED_MARKER));
     fs::write(&requirements, wanted.join("\n"))?;
-    // A universal resolution would still look for a package on an unknown platform, but not for an impossible Python.
+    // Exclude these packages with an impossible Python version. With the original marker, an unknown platform, uv's
+    // universal resolution would still look for them.
     fs::write(&overrides, excluded.join("\n").replace(EXCLUDED_MARKER, "; python_version < '0'"))?;
 
     let mut versions = python.map_or(PYTHON_VERSIONS.to_vec(), |version| vec![version]).into_iter().peekable();
@@ -121,8 +125,10 @@ async fn lock(uv: &Path, packages: &[String], python: Option<&str>) -> anyhow::R
             resolved => break resolved.map(|()| version)?,
         }
     };
-    let Lock { mut packages } = toml::from_str(&fs::read_to_string(lock)?).context("uv 0.7 or later is needed")?;
-    // An agent with an older Python has to fail, instead of skipping every package.
+    let Lock { mut packages } = toml::from_str(&fs::read_to_string(lock)?)
+        .context("cannot parse the lock file that uv wrote; uv 0.7 or later is needed")?;
+    // Remove the marker that only requires the oldest supported Python. An agent with an older Python then fails,
+    // instead of skipping every package.
     let always = format!("python_full_version >= '{oldest}'");
     for package in &mut packages {
         package.marker.take_if(|marker| *marker == always);
@@ -130,9 +136,11 @@ async fn lock(uv: &Path, packages: &[String], python: Option<&str>) -> anyhow::R
     Ok(packages)
 }
 
-/// Returns a wheel of a package, or `None` if its marker excludes this machine.
+/// Builds a wheel from a package's source, and returns its path. Returns `None` if the package's environment marker
+/// excludes this machine.
 ///
-/// The wheel is kept, because another build may have other bytes, which would count as a change of the software.
+/// The wheel is cached, because a second build may produce different bytes, which would count as a change of the job's
+/// software.
 async fn build(uv: &Path, package: &Locked, python: Option<&str>) -> anyhow::Result<Option<PathBuf>> {
     let cache = xdg_folder("XDG_CACHE_HOME", ".cache").context("set XDG_CACHE_HOME to a folder for built wheels")?;
     let key = Digest::of(format!("{:?} {python:?}", package.sdist).as_bytes());

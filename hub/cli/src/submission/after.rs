@@ -10,11 +10,13 @@ use forge_client::{Client, Request};
 
 #[derive(Args, Default)]
 pub struct After {
-    /// Start once this job or group has succeeded (repeatable); its output files are in FOLDER (default: its ID; empty
-    /// for none)
+    /// Start once this job or group has succeeded (repeatable)
+    ///
+    /// The new job gets that job's output files as inputs, in FOLDER. By default, the folder is named after that job's
+    /// ID. With an empty FOLDER, as in `j12=`, it gets no files.
     #[arg(long = "after", value_name = "JOB[=FOLDER]")]
     after: Vec<String>,
-    /// Like --after, but if that job fails, go on with what succeeded
+    /// Like --after, but start even if that job fails, using the outputs of whatever succeeded
     #[arg(long, value_name = "JOB[=FOLDER]")]
     after_any: Vec<String>,
 }
@@ -44,7 +46,7 @@ impl After {
             }
             let group = group::get(client, &job).await?.into_inner();
             if let Some(shortfall) = group::shortfall(&group) {
-                let fix = "submit the rest, or name each job with its own `--after`";
+                let fix = "submit the rest of the group's jobs, or name each job with its own `--after`";
                 return Err(Failure::usage(format!("group {name} is incomplete: {shortfall}")).with_fix(fix));
             }
             if let Some(row) = group.rows.iter().find(|row| is_unsuccessful(row.state) && accepts_failure.is_none()) {
@@ -93,7 +95,8 @@ fn split(text: &str) -> (&str, Option<&str>) {
     (name, Some(if plain.is_empty() { folder } else { plain }))
 }
 
-/// Returns where one job of a group puts its files. An empty `folder` stays empty, which means no files.
+/// Returns the folder, below `folder`, in which a dependent job finds the output files of one `job` of a group. An
+/// empty `folder` means that no files are wanted, and stays empty.
 fn subfolder(folder: &str, job: &str) -> String {
     match folder {
         "" => String::new(),

@@ -10,7 +10,8 @@ use forge_event::limits::NAME_BYTES_MAX;
 use forge_tasks::command::{Axis, Grid, Table};
 use std::fmt;
 
-/// The varied fields of one job, with their values as in `KEY=VALUE`. An empty value leaves the field at its default.
+/// The spec fields that a sweep varies, with their values for one of its jobs, written as in `KEY=VALUE`. An empty
+/// value leaves the field at its default.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Combination(Vec<(String, String)>);
 
@@ -44,7 +45,7 @@ impl fmt::Display for Combination {
     }
 }
 
-/// Returns the cartesian product of the axes, in which the last one varies fastest.
+/// Returns every combination of the values of the `--each` options (the axes). The last option varies fastest.
 ///
 /// # Errors
 /// A usage error if an axis is invalid, a field is varied twice, or there are more than [`SIZE_MAX`] combinations.
@@ -65,7 +66,7 @@ pub fn combinations(each: &[String]) -> Result<Vec<Combination>, Failure> {
     }
     let grid = Grid::new(&axes, &tables, Table::headings);
     if let Some((_, name)) = grid.duplicates().next() {
-        return Err(Failure::usage(format!("`{name}` is varied more than once")));
+        return Err(Failure::usage(format!("`{name}` is varied more than once with `--each`")));
     }
     if grid.count() > SIZE_MAX as u64 {
         let detail =

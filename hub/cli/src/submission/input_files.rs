@@ -12,12 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// The field that takes the place of a list of files that is too long for a spec.
+/// The spec field for a manifest: an uploaded file that lists a job's input files, if they are too many to list in the
+/// spec itself.
 const MANIFEST: &str = "manifest";
 /// Number of concurrent uploads, which hides the latency of many small files.
 const UPLOADS_MAX: usize = 4;
 
-/// Replaces every `@FILE` in `specs` with the digest of that file, and uploads it once. Also resolves `last:FILE`.
+/// Uploads each file that `specs` name as `@FILE`, once, and replaces the name with the file's digest. In `last:FILE`,
+/// it also replaces `last` with the ID of the user's latest job.
 ///
 /// In a list, `@DIRECTORY` and `@PATTERN` stand for their files in name order.
 pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Result<(), Failure> {
@@ -124,7 +126,8 @@ fn matches(pattern: &Path) -> Result<Vec<String>, Failure> {
     each::matches(pattern).map_err(|detail| Failure::usage(format!("`@{}`: {detail}", pattern.display())))
 }
 
-/// Removes a list of files that exceeds its field's limit from `spec`, if the kind accepts a manifest instead.
+/// If `spec` lists more files than the field allows, and the job kind accepts a manifest file instead, removes that
+/// list from `spec` and returns its paths.
 fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
     let accepts_manifest = kind.fields.iter().any(|field| field.name == MANIFEST);
     if !accepts_manifest || spec.get(MANIFEST).is_some() {

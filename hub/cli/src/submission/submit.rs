@@ -36,14 +36,19 @@ For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {
     /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
     pub kind: Option<String>,
-    /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN; JOB:FILE is an output of an earlier job
+    /// Fields of the job's spec, e.g. samples=1e8 or params.spot=100
+    ///
+    /// A value of @FILE uploads that file. In a list, @DIRECTORY and @PATTERN upload all matching files. JOB:FILE
+    /// refers to an output file of an earlier job.
     #[arg(value_name = "KEY=VALUE")]
     pub pairs: Vec<String>,
     /// Read the spec, or the whole request, from a JSON file (`-` for stdin)
     #[arg(long, value_name = "FILE")]
     pub spec: Option<PathBuf>,
-    /// Submit a sweep, with one job per value: KEY=A,B,C, KEY=1..10, KEY=0..1..0.25, 'KEY=@PATTERN', or a CSV file with a
-    /// column per field; several form a grid of up to 1,000 jobs
+    /// Submit a sweep, with one job per value: KEY=A,B,C, KEY=1..10, 'KEY=@PATTERN' or a CSV file
+    ///
+    /// A range can have a step, as in KEY=0..1..0.25. A CSV file has one column per field and one row per job. With
+    /// several --each options, there is a job for every combination, up to 1,000 jobs.
     #[arg(long, value_name = "VALUES")]
     pub each: Vec<String>,
     #[command(flatten)]
@@ -54,6 +59,9 @@ pub struct Submit {
     #[arg(long, value_name = "N")]
     pub shard_cells: Option<u64>,
     /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
+    ///
+    /// The plan is how the hub splits the job into shards. --dry-run shows its digest, so this option ensures that the
+    /// job is the one that you previewed.
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
     /// Show the job's shards, cost and duration, and submit nothing
@@ -107,7 +115,8 @@ impl Submit {
         !self.detach
     }
 
-    /// Rewrites the hub's suggestions for a rejected submission, except with `-o json` or a spec file.
+    /// Replaces the hub's suggestions in a rejected submission's error with suggestions in command-line terms. They are
+    /// left unchanged with `-o json`, or if the spec came from a file.
     pub fn with_fixes(&self, failure: Failure, format: Format) -> Failure {
         if self.spec.is_none() && !format.is_json() {
             failure.with_fixes_from(|problem| self.fixes(problem))
@@ -166,7 +175,8 @@ fn read_json(path: &PathBuf) -> Result<Value, Failure> {
     let json = utf8(read.map_err(|error| Failure::usage(format!("{error:#}")))?);
     let invalid = |error| Failure::usage(format!("{} is not valid JSON: {error}", path.display()));
     let mut value = serde_json::from_slice(&json).map_err(invalid)?;
-    // The hub will not see how this file spells the numbers in a grid. The file is a whole request, or only its spec.
+    // Handle the numbers in a parameter grid here, because the hub will not see how the file spelled them. There are
+    // two calls, because the file may be a whole request or only its spec.
     forge_api::shorthand::expand(&json, &mut value);
     forge_api::shorthand::quote_grid_values(&json, &mut value);
     Ok(value)

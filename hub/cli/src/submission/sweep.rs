@@ -20,7 +20,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How much of the jobs' name becomes part of their group's.
+/// Maximum number of characters of the jobs' name that are used in the name of their group.
 const NAME_CHARS_MAX: usize = 32;
 /// How long a submission is retried. A large sweep has to wait until the project may have more unfinished jobs.
 const RETRY_FOR: Duration = Duration::from_secs(600);
@@ -44,7 +44,8 @@ const PLANS: &[Column<Member>] = &[
     column("WARNINGS", |member| member.plan.warnings.join("; ")),
 ];
 
-/// Returns a name for a new group. Repeating the command with its idempotency key continues that group.
+/// Returns a name for a sweep's group of jobs. The name is derived from the idempotency key, so repeating the command
+/// with the same key adds to the same group.
 fn group_name(body: &Value, idempotency_key: &str) -> String {
     let start: String = body["name"].as_str().unwrap_or("sweep").chars().take(NAME_CHARS_MAX).collect();
     format!("{start}-{}", &Digest::of(idempotency_key.as_bytes()).hex()[..10])
@@ -61,10 +62,12 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
     let bodies = request.upload_each(session, &variations).await?;
     let size = combinations.len();
     if bodies.iter().any(|body| body["kind"] == forge_tasks::command::KIND) {
-        return Err(Failure::usage("a command runs as one job with many tasks").with_fix("use `forge run --each`"));
+        return Err(Failure::usage("a sweep cannot vary a command, which runs as one job with many tasks")
+            .with_fix("use `forge run --each`"));
     }
     if bodies.iter().any(|body| body["kind"] == forge_tasks::python::KIND) {
-        return Err(Failure::usage("Python calls run as one job with many tasks").with_fix("use `hub.map` in Python"));
+        return Err(Failure::usage("a sweep cannot vary Python calls, which run as one job with many tasks")
+            .with_fix("use `hub.map` in Python"));
     }
 
     let check = async |(index, (combination, mut body)): (usize, (Combination, Value))| {
@@ -73,7 +76,9 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
         }
         for (name, value) in [(SIZE_LABEL.to_owned(), size.to_string())].into_iter().chain(combination.labels()) {
             if !(body["labels"].is_object() || body["labels"].is_null()) || !body["labels"][&name].is_null() {
-                return Err(Failure::usage(format!("a sweep sets the label `{name}` itself")).with_fix("remove it"));
+                return Err(
+                    Failure::usage(format!("a sweep sets the label `{name}` itself")).with_fix("remove that label")
+                );
             }
             body["labels"][&name] = value.into();
         }
@@ -87,7 +92,7 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
     members.map(check).buffered(REQUESTS_MAX).try_collect().await
 }
 
-/// `forge submit --dry-run --each`
+/// Runs `forge submit --dry-run --each`: prints the plan of each job of the sweep, and submits nothing.
 pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
     let members = validate(session, request).await?;
     output::list(session.global.format, &BTreeMap::from([("data", &members)]), &members, PLANS);
@@ -129,7 +134,8 @@ pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
     Ok(0)
 }
 
-/// Submits one job at a time, so that their IDs are in the order of the rows and at most one outcome is ever unknown.
+/// Submits a sweep's jobs one at a time. Their IDs then follow the order of the combinations, and after a failure there
+/// is at most one job of which it is unknown whether it was submitted.
 async fn submit_all(
     session: &Session,
     members: &[Member],
@@ -146,7 +152,7 @@ async fn submit_all(
     Ok(())
 }
 
-/// Adds to a failure which of the sweep's jobs exist, and how to submit the others.
+/// Extends the error of a partly submitted sweep, to say which of its jobs exist and how to submit the others.
 fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member], jobs: &[Job]) -> Failure {
     let is_unknown = failure.is_outcome_unknown();
     if jobs.is_empty() && !is_unknown {

@@ -1,4 +1,5 @@
-//! Keeps printed credentials from the machine's other users when output is redirected, as in `forge hub start 2> log`.
+//! Hides printed credentials from the machine's other users when output is redirected to a file, as in `forge hub start
+//! 2> log`.
 
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use std::io;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// What a line reports, if it is not an error.
+/// The type of a notice: a message on stderr that is not an error.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -16,7 +16,7 @@ pub enum Kind {
     Waiting,
 }
 
-/// Makes all further notices JSON.
+/// Switches all further warnings and other notices on stderr from text to JSON lines.
 pub fn use_json() {
     IS_JSON.store(true, Ordering::Relaxed);
 }

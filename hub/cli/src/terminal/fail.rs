@@ -21,9 +21,10 @@ pub const AUTH: u8 = 6;
 pub const CONFLICT: u8 = 7;
 pub const UNAVAILABLE: u8 = 8;
 pub const VERIFICATION: u8 = 9;
-/// A log has no fault that this build can find, but another release has to verify a part of it.
+/// Exit code of `forge audit verify` if it found no fault, but a part of the log can only be verified by another
+/// release.
 pub const PARTLY_VERIFIED: u8 = 10;
-/// The cluster works, but one of its nodes or links needs attention.
+/// Exit code if the cluster works, but one of its nodes, or a connection between nodes, needs attention.
 pub const DEGRADED: u8 = 11;
 /// A node's storage failed (`EX_IOERR` in `sysexits.h`).
 pub const STORAGE_FAILED: u8 = 74;
@@ -36,7 +37,7 @@ pub const RUN_FAILED: u8 = 125;
 pub const NOT_STARTED: u8 = 127;
 pub const INTERRUPTED: u8 = 130;
 
-/// The code of a failure to connect to any node.
+/// The error code for a failure to connect to any node.
 pub const UNREACHABLE: &str = "unreachable";
 
 /// The exit code of a command that ran to completion, or its failure.
@@ -133,7 +134,8 @@ impl Failure {
         self.exit == UNAVAILABLE
     }
 
-    /// Returns the exit code for `forge run` without `--each`, which leaves the small codes to the program.
+    /// Returns the exit code of this failure for `forge run` without `--each`. That command passes on the exit code of
+    /// the user's program, so its own failures become 125, except for usage errors and codes from 123 up.
     pub fn exit_of_run(&self) -> u8 {
         if self.exit == USAGE || self.exit >= OUT_OF_MEMORY { self.exit } else { RUN_FAILED }
     }
@@ -197,7 +199,8 @@ impl Failure {
         diagnostics::with_options(document)
     }
 
-    /// Returns a fix as a suggestion. A fix that came from the hub keeps its forms for other clients.
+    /// Converts a fix to a suggestion for JSON output. If the fix came from the hub, the hub's original suggestion is
+    /// returned, which includes its wording for other clients.
     fn suggestion(&self, fix: &str) -> Suggestion {
         let mut from_hub = self.problem.iter().flat_map(|problem| &problem.suggestions);
         from_hub.find(|step| step.for_cli() == fix).cloned().unwrap_or_else(|| Suggestion::plain(fix))
@@ -227,7 +230,7 @@ impl From<Error> for Failure {
     }
 }
 
-/// Converts the attempts at a request that no node has completed into a failure, with advice for the likely cause.
+/// Builds the failure for a request that no node has completed despite retries, with advice for the likely cause.
 fn unavailable(failed: &FailedAttempts) -> Failure {
     use Misconfiguration::*;
     let fixes: &[&str] = match failed.misconfiguration().map(|(_, wrong)| wrong) {
@@ -242,8 +245,8 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
         None if failed.problem.is_some() => &[],
         None => &[
             "check that the hub is running, or set FORGE_WAIT_FOR_HUB=1 to wait for it",
-            "if it has a new address, run `forge context set --url URL`",
-            "for another one, start a hub with `forge dev`, or switch with `forge context use NAME`",
+            "if the hub has a new address, run `forge context set --url URL`",
+            "to use another hub, start one with `forge dev`, or switch with `forge context use NAME`",
         ],
     };
     let code = if failed.is_leaderless() { Code::NoLeader.name() } else { UNREACHABLE };

@@ -1,11 +1,11 @@
-//! Prints what the client reports while it works.
+//! Prints the notices of the REST client, such as retries and warnings from the hub.
 
 use super::output::{self, Format};
 use forge_client::{Notice, Observer};
 use forge_event::Timestamp;
 use std::sync::{Once, OnceLock};
 
-/// Prints each kind of hint once and, if verbose, every retry.
+/// Prints the REST client's notices to stderr. Each kind of hint is printed only once, and retries only with `verbose`.
 pub struct Notices {
     format: Format,
     verbose: bool,

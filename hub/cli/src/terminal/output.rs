@@ -124,7 +124,8 @@ pub fn raw_err(content: &[u8]) {
     }
 }
 
-/// Writes what the user's own program has printed to the same stream of ours, unchanged even on a terminal.
+/// Forwards output of the user's own program to this process's stdout or stderr, whichever the program wrote to.
+/// Control characters are not escaped, even on a terminal.
 pub fn relay(stream: LogStream, content: &[u8]) -> std::io::Result<()> {
     match stream {
         LogStream::Stdout => stdio::stdout(content)?,
@@ -186,12 +187,13 @@ pub fn note(format: Format, text: &str) {
     }
 }
 
-/// Prints a status line that no format may lose. With JSON, it is a warning.
+/// Prints a status line to stderr in every output format. With JSON output, it is printed as a JSON warning.
 pub fn tell(text: &str) {
     if diagnostics::notice(Kind::Warning, text).is_some() { warn(text) } else { err(text) }
 }
 
-/// Quotes the first few of some paths. `count_min` exceeds their number if there are others whose names are unknown.
+/// Formats the first five `paths` in backticks, followed by "and N more" if there are more. `count_min` is a lower
+/// bound on the total, for when `paths` does not name them all.
 pub fn list_paths(paths: &BTreeSet<String>, count_min: u64) -> String {
     const NAMED_MAX: usize = 5;
     let more = count_min.max(paths.len() as u64) - paths.len().min(NAMED_MAX) as u64;
@@ -199,7 +201,7 @@ pub fn list_paths(paths: &BTreeSet<String>, count_min: u64) -> String {
     if more == 0 { names } else { format!("{names} and {more} more") }
 }
 
-/// Quotes paths, whatever characters they have.
+/// Joins paths with commas, each in backticks and with its control characters escaped.
 pub fn quote_paths<'p>(paths: impl IntoIterator<Item = &'p String>) -> String {
     join(paths, ", ", |path| format!("`{}`", escaped_line(path)))
 }
@@ -234,7 +236,7 @@ pub struct Column<T> {
     heading: &'static str,
     render: fn(&T) -> String,
     is_wide: bool,
-    /// Whether a row has no use for the column.
+    /// Tests whether the column is irrelevant for a row. `-o table` hides a column that is irrelevant for all rows.
     is_needless: Option<fn(&T) -> bool>,
     has_symbol: bool,
 }
@@ -248,7 +250,8 @@ pub const fn wide<T>(column: Column<T>) -> Column<T> {
     Column { is_wide: true, ..column }
 }
 
-/// Makes a column [`wide`] if `is_needless` holds for all rows, as it does for credits in an unlimited project.
+/// Hides a column from the default table if `is_needless` is true for every row. For example, a cost is irrelevant in a
+/// project with unlimited credits. Other formats, such as `-o wide`, still show the column.
 pub const fn wide_if<T>(column: Column<T>, is_needless: fn(&T) -> bool) -> Column<T> {
     Column { is_needless: Some(is_needless), ..column }
 }

@@ -5,7 +5,7 @@ use super::output;
 use std::io::{IsTerminal, Write};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Returns whether to prompt for confirmation, which requires a terminal.
+/// Returns whether to prompt for confirmation: `--yes` was not given, and stdin and stderr are terminals.
 pub fn is_interactive(yes: bool) -> bool {
     !yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }

@@ -97,7 +97,7 @@ impl State {
     }
 }
 
-/// Flushes the output when it is dropped.
+/// A guard that flushes the buffered stdout and stderr when it is dropped.
 pub struct Detached;
 
 impl Drop for Detached {
@@ -106,9 +106,11 @@ impl Drop for Detached {
     }
 }
 
-/// Makes all further output non-blocking, including panic messages. A stream whose thread cannot start stays as it is.
+/// Makes all further writes to stdout and stderr non-blocking, including panic messages, by handing them to background
+/// threads. If such a thread cannot be started, its stream remains blocking.
 pub fn detach() -> Detached {
-    let report = |lines: u64| tracing::warn!(lines, "dropped output because its reader did not keep up");
+    let report =
+        |lines: u64| tracing::warn!(lines, "dropped output because its reader did not keep up with stdout or stderr");
     if let Ok(buffer) = Buffer::start(io::stdout(), report) {
         STDOUT.get_or_init(|| buffer);
     }

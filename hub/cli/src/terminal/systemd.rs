@@ -9,7 +9,8 @@ use tracing::Level;
 /// The status of a node that serves requests, and of an agent that has connected.
 pub const READY: &str = "ready";
 
-/// Returns whether stderr leads to journald. The variable alone proves nothing, because terminals inherit it.
+/// Returns whether stderr is connected to journald. `JOURNAL_STREAM` is compared with the actual stderr, because a
+/// terminal can inherit that variable.
 pub fn logs_to_journal() -> bool {
     static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
         let Ok(stream) = std::env::var("JOURNAL_STREAM") else { return false };

@@ -48,7 +48,10 @@ fn doctor_works_with_a_context_a_token_a_data_directory_or_nothing() {
     let (hub, token) = hub_and_token(&home);
     assert_has(&doctor(&home, &[], 0), &["network ok", "clock ok"]);
     assert_has(&doctor(&home, &["--key", "fk_dev_k1_nonsense"], 8), &["network error", "clock ok"]);
-    assert_has(&doctor(&home, &["--token", &token], 0), &["network ok sessions", "network ok file", "clock ok"]);
+    assert_has(
+        &doctor(&home, &["--token", &token], 0),
+        &["network ok the agent can connect", "network ok file", "clock ok"],
+    );
     let data = home.path("agent");
     home.json(&["agent", "enrol", &token, "--data", &data]);
     assert_has(&doctor(&home, &["--data", &data], 0), &["network ok the hub knows"]);

@@ -291,7 +291,7 @@ fn volume_is_seen_only_on_request_and_written_only_if_both_sides_say_so() {
     sh(&shared, "ln -s ../ref out/current; ln -s out/current alias").with(0);
     let nested =
         format!("forge agent run --data agent --allow-project p {volumes} --volume a={}", shared.path("alias"));
-    sh(&home, &nested).with(2).and_error("inside a writable one");
+    sh(&home, &nested).with(2).and_error("inside a writable volume");
     // A service would restart this agent through the link, which a task could replace.
     let link = shared.path("out/forge");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_forge"), &link).expect("create a link");

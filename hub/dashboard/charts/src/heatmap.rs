@@ -20,7 +20,8 @@ const BELOW: f64 = 34.0;
 /// Number of elements read at a time.
 const BLOCK_LEN: u64 = 1 << 15;
 
-/// The panels of a [`Heatmaps`] section, and what reading the whole array revealed.
+/// The images of a result's [`Heatmaps`] section, with notes and warnings about the array's values, such as their range
+/// and any NaNs.
 #[derive(Clone, Debug)]
 pub struct Panels {
     pub panels: Vec<Panel>,

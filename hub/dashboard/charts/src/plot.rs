@@ -97,7 +97,8 @@ impl Axes {
         px(self.baseline - self.y.share(value) * (self.baseline - TOP))
     }
 
-    /// Draws a series as a line over its band. A named series also gets a dot at each point.
+    /// Draws a series as a line, on top of its shaded range (its band) if it has one. A named series also gets a dot at
+    /// each point.
     fn series(&self, series: &Series) -> Markup {
         let upper = finite(&series.band).map(|[at, _, high]| (at, high));
         let lower = finite(&series.band).rev().map(|[at, low, _]| (at, low));

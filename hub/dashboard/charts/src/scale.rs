@@ -22,7 +22,7 @@ impl Scale {
         Scale { first, last, is_log }
     }
 
-    /// Returns the position of a value, clamped to `0..=1`.
+    /// Returns the position of `value` along the axis, as a fraction from 0 to 1. Values outside the axis are clamped.
     pub fn share(&self, value: f64) -> f64 {
         let scaled = |value: f64| if self.is_log { value.max(f64::MIN_POSITIVE).ln() } else { value };
         let first = scaled(self.first);
@@ -30,7 +30,8 @@ impl Scale {
         if last > first { ((scaled(value) - first) / (last - first)).clamp(0.0, 1.0) } else { 0.5 }
     }
 
-    /// Returns a few round values within the range, or its ends if there are none.
+    /// Returns the values at which the axis gets ticks: a few round values within its range, or its two ends if fewer
+    /// than two round values fit.
     pub(crate) fn ticks(&self) -> Vec<f64> {
         let is_inside = |tick: &f64| (self.first..=self.last).contains(tick);
         let ticks: Vec<f64> = if self.is_log {

@@ -1,4 +1,4 @@
-//! Measurements as points, with a line through the mean at each position.
+//! Scatter plots: measurements as points, with a line through the mean y at each x.
 //!
 //! The geometry is that of [`plot`](crate::plot()). The legend is drawn separately, with [`marker`], because a page
 //! can wrap names of any length and SVG cannot.
@@ -25,12 +25,13 @@ const SHAPES: [&str; Scatter::SERIES_MAX] = [
     "M0 4.5l4.5-8h-9z",
 ];
 
-/// Series of points over a common pair of axes, each of which spans its values.
+/// A scatter plot with several series of points. The series share a pair of axes, which are scaled to fit all values.
 #[derive(Clone, Default, Debug)]
 pub struct Scatter {
     pub x_label: String,
     pub y_label: String,
-    /// The names along a categorical x axis, which a point's x indexes. Empty if the axis is numeric.
+    /// The category names, if the x axis is categorical. A point's x is then an index into this list. Empty if the axis
+    /// is numeric.
     pub categories: Vec<String>,
     /// Whether the x axis is logarithmic, which requires positive values.
     pub is_x_log: bool,

@@ -1,6 +1,7 @@
 //! The columns of an array as line charts over its rows.
 //!
-//! A long series is drawn as the means of consecutive rows inside a band of their extremes, so that no peak is lost.
+//! A long series is downsampled: each point is the mean of several consecutive rows. A shaded band shows their minimum
+//! and maximum, so that no peak is lost.
 
 use crate::heatmap::{open, scan};
 use forge_spec::results::format::{grouped, rounded};
@@ -16,12 +17,12 @@ const X_LABEL: &str = "Sample";
 pub struct Lines {
     /// One chart for each column, labelled on its y axis. They share the x axis, which only the last one draws.
     pub charts: Vec<Chart>,
-    /// The points of all charts.
+    /// The plotted points of all charts, as a table with one column per chart.
     pub table: Table,
     pub notes: Vec<String>,
 }
 
-/// The values of one column in consecutive rows.
+/// The sum, minimum and maximum of one column over the consecutive rows that become one point of a chart.
 #[derive(Clone, Copy)]
 struct Bin {
     sum: f64,
@@ -99,7 +100,8 @@ impl Lines {
         Ok(Lines { charts: lines.into_iter().enumerate().map(chart).collect(), table, notes })
     }
 
-    /// Returns each chart with the height in pixels that gives all the same plot area.
+    /// Returns each chart with its height in pixels. The chart that labels the x axis is taller, so that all plot areas
+    /// are equally high.
     pub fn with_heights(&self) -> impl Iterator<Item = (&Chart, f64)> {
         self.charts.iter().map(|chart| (chart, if chart.x_label.is_empty() { 136.0 } else { 170.0 }))
     }

@@ -23,7 +23,7 @@ struct Action {
     verb: &'static str,
     label: &'static str,
     description: &'static str,
-    /// The trust levels at which it is offered.
+    /// The action is offered only for an agent that currently has one of these trust levels.
     from: &'static [TrustLevel],
 }
 
@@ -137,7 +137,8 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
                 @if action.verb == "remove" {
                     label { "Verdict" select name="verdict" {
                         option value="" { "None" }
-                        option value="dishonest" { "Dishonest: mark its results and refund its held earnings" }
+                        option value="dishonest" { "Dishonest: mark its results as untrustworthy and refund its held \
+                            earnings" }
                     } }
                 }
                 button class=(class) { (action.label) " agent" }
@@ -185,7 +186,8 @@ fn outvoted_in(session: &Session, agent: &Agent) -> Markup {
                 @if session.may_change(Permission::SetPolicy) {
                     form method="post" action={ "/agents/" (agent.id) "/clear" } {
                         input type="hidden" name="project" value=(outvoted.project);
-                        button title="Give the agent this project’s unchecked work again" { "Clear" }
+                        button title="Let the agent run this project’s jobs again even if their results are not \
+                            verified" { "Clear" }
                     }
                 }
             }
@@ -197,7 +199,8 @@ fn set_aside_by(session: &Session, agent: &Agent) -> Markup {
     html! {
         section #set-aside {
             h2 { "Set aside" }
-            p class="muted" { "The tasks of these jobs failed here and succeeded elsewhere." }
+            p class="muted" { "These jobs stopped using this agent for a while, because their tasks failed here and \
+                succeeded elsewhere." }
             @for by in &agent.set_aside_by {
                 p { (link(&format!("/jobs/{}", by.job), &by.job)) ", " (session.clock.minutes(&by.at)) }
             }
@@ -223,7 +226,7 @@ fn running_tasks(tasks: &[RunningTask]) -> Markup {
         section #tasks {
             h2 { "Running tasks" }
             @if tasks.is_empty() {
-                p class="muted" { "None in the jobs that you can see." }
+                p class="muted" { "No task of a job that you can see is running on this agent." }
             } @else {
                 (table(&columns, tasks.iter().map(row)))
             }
@@ -267,7 +270,7 @@ fn reservations(agent: &Agent) -> Markup {
             section #reservations {
                 h2 { "Reservations" }
                 (rows)
-                p class="muted small" { "Short shards run without a reservation." }
+                p class="muted small" { "Short shards run without a reservation, so they are not counted here." }
             }
         }
     }

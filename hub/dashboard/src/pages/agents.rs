@@ -328,7 +328,8 @@ pub fn region_and_class(agent: &Agent) -> String {
     if agent.region.is_empty() { agent.class.clone() } else { format!("{}, {}", agent.region, agent.class) }
 }
 
-/// Renders the agent's time per shard relative to its CPU class.
+/// Renders how long the agent takes per shard, relative to other agents of its CPU class, with a badge if it counts as
+/// slow.
 pub fn slowdown(agent: &Agent) -> Markup {
     let Some(percent) = agent.slowdown_percent else { return html! { (MISSING) } };
     html! {
@@ -337,7 +338,8 @@ pub fn slowdown(agent: &Agent) -> Markup {
     }
 }
 
-/// Formats the share of attempts that ended without a valid result. A program that fails still delivers one.
+/// Formats the percentage of an agent's attempts that ended without a valid result. A task whose program fails does not
+/// count, because the agent still reports that failure as a valid result.
 pub fn lost_share(agent: &Agent) -> String {
     match agent.accepted + agent.failed {
         0 => MISSING.into(),

@@ -1,4 +1,4 @@
-//! The page that says why an attempt went to its agent.
+//! The page that explains why the scheduler assigned an attempt to its agent.
 
 use crate::components::{MISSING, id_link, link, page_header, sentence, table};
 use crate::layout::{self, Page};

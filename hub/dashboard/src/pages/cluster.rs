@@ -102,7 +102,8 @@ fn lost_files(damage: &Damage) -> Markup {
     html! {
         section #lost {
             h2 { "Lost files" }
-            p { "No node has an intact copy of " (counted(damage.blobs, "file")) ". Upload an input again, or run the job again." }
+            p { "No node has an intact copy of " (counted(damage.blobs, "file")) ". If a file is an input, upload it \
+                again. If it is an output, run its job again." }
             (table(&[("File", ""), ("Jobs", ""), ("Digest", "hide-sm"), ("Size", "num")], rows))
         }
     }

@@ -25,7 +25,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     Ok(super::files::csv("jobs.csv", body))
 }
 
-/// Streams every page of the list at `path`, which must have a query. A failure on the way aborts the download.
+/// Streams every page of the API list at `path` as CSV: first `heading`, then the text that `rows` makes of each page.
+/// `path` must already have a query string. If a later page fails, the download is aborted.
 pub async fn of_list<T: DeserializeOwned + Send + 'static>(
     api: Api,
     path: String,

@@ -87,7 +87,8 @@ fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
                     label {
                         span { "Trust" }
                         select name="anchor" { option value="" { "Spot-checked" } option value="true" { "Anchor" } }
-                        small { "An anchor settles disputes over the built-in kinds, so use it only for machines that you operate." }
+                        small { "An anchor’s result is trusted when agents disagree on a built-in kind of job, so use \
+                            it only for machines that you operate." }
                     }
                 }
             }
@@ -136,7 +137,8 @@ pub async fn create(session: Session, form: Form) -> PageResult {
     };
     let token: Enrolment = session.api.post("/v1/agents/enrolments", &request, None).await?;
     // A request that was repeated after a leader change returns no secret.
-    let lost = || Problem::new(Code::Internal, format!("the secret of token {} was lost; create another", token.id));
+    let lost =
+        || Problem::new(Code::Internal, format!("the secret of token {} was lost; create another token", token.id));
     let secret = token.token.as_deref().ok_or_else(lost)?;
     let project = session.project.as_ref().map_or("PROJECT", |project| &project.id);
     let main = html! {

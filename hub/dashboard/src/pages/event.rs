@@ -14,11 +14,13 @@ use forge_api::{Code, Problem, catalogue, page};
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 
-/// Maximum number of events in a chain of causes. Each takes a replay of its batch.
+/// Maximum number of events in the chain of causes on an event's page. Finding each cause needs a replay of that
+/// event's batch.
 const CHAIN_MAX: usize = 8;
-/// Maximum number of further causes that are linked.
+/// Maximum number of links to an event's additional causes, apart from its latest one.
 const OTHER_CAUSES_MAX: usize = 50;
-/// Consequences are looked for among this many later events of the cluster, and as many of the event's job.
+/// How many later events are searched for an event's consequences. The limit applies once to the whole log, and once to
+/// the events of the same job.
 const SEARCHED_EVENTS: &str = "500";
 
 pub async fn show(mut session: Session, Path(index): Path<String>) -> PageResult {
@@ -47,7 +49,8 @@ pub async fn show(mut session: Session, Path(index): Path<String>) -> PageResult
             } @else if chain.is_empty() {
                 p class="muted" { "The hub no longer has the event that caused this decision, or none is recorded." }
             } @else {
-                p class="muted" { "Each of these events led to the one below it, and the last to this decision." }
+                p class="muted" { "Each of these events caused the one below it, and the last one caused this \
+                    decision." }
                 (list(&session, chain.iter().rev()))
             }
             (other_causes(&event))

@@ -41,7 +41,8 @@ pub fn log_row(session: &Session, event: &LogEntry) -> Markup {
     }
 }
 
-/// Renders a job's events from the oldest on, in steps: what the hub was told, and below that what it decided.
+/// Renders a job's events as a timeline, oldest first. Each step is one batch of the log: the facts that the hub was
+/// told, followed by the decisions that it made.
 pub fn story(session: &Session, submitted_at: &str, events: &[LogEntry]) -> Markup {
     let events = Vec::from_iter(events.iter().filter(|event| !is_empty_release(event)));
     let steps = events.chunk_by(|one, next| one.batch == next.batch);
@@ -73,7 +74,8 @@ pub fn category(event: &LogEntry) -> Markup {
     }
 }
 
-/// Renders an event's sentence. It leads an auditor to the event's causes, and unfolds its data for anyone else.
+/// Renders the one-sentence description of an event. For a user who may read the whole log, it links to the event's
+/// page. For anyone else, it expands to show the event's data.
 fn description(session: &Session, event: &LogEntry) -> Markup {
     html! {
         @if session.may(Permission::ReadLog) {
@@ -125,8 +127,8 @@ pub fn api_key(event: &LogEntry) -> Markup {
     }
 }
 
-/// Returns whether an event releases no credits. A job that spent its whole reservation logs one, which is not worth a
-/// row.
+/// Returns whether an event releases zero reserved credits. A job that has spent its whole reservation logs such an
+/// event, which is not worth a table row.
 fn is_empty_release(event: &LogEntry) -> bool {
     matches!(event.payload(), Some(EventData::CreditReleased { amount, .. }) if credits(&amount) == "0")
 }

@@ -7,7 +7,8 @@ use forge_api::explain::Explanation;
 use forge_api::readable::{counted, grouped};
 use maud::{Markup, html};
 
-/// Renders the reason for the current state, the candidates left after each filter, and any suggestions.
+/// Renders the "Scheduling" section: why a job, shard or agent is in its current state, how many candidates remain
+/// after each of the scheduler's filters, and any suggestions.
 pub fn section(session: &Session, explanation: &Explanation) -> Markup {
     // Keep the steps up to the first filter that leaves no candidate. That one is the cause, and the later ones would
     // only mislead.

@@ -48,7 +48,8 @@ pub fn steps(suggestions: &[Suggestion]) -> Markup {
     html! { @for step in suggestions { p { (sentence(&step.change)) } } }
 }
 
-/// Renders the form that retries with these limits or, if a retry would not help, a link that edits the job.
+/// Renders a form that retries a failed job with the raised limits in `retry`. `None` means that a retry would not
+/// help, so a link to edit and resubmit the job is rendered instead.
 fn control(job: &Job, retry: Option<&[RaisedLimit]>) -> Markup {
     // If some tasks have succeeded, but not all, the retry keeps their results and runs only the others.
     let keeps_results = job.tasks().is_some_and(|tasks| (1..tasks.total).contains(&tasks.succeeded));

@@ -29,7 +29,8 @@ use std::cmp::Ordering;
 /// Maximum number of concurrent requests about the jobs of a group.
 const REQUESTS_MAX: usize = 16;
 
-/// Returns the page of a job's group. That page has no history, so a past state lists the group's jobs instead.
+/// Returns the URL of the page of a job's group. That page cannot show a past time, so when the user is viewing the
+/// past, the URL is that of the job list, filtered by the group.
 pub fn url(session: &Session, job: &Job, id: &str) -> String {
     let project = if session.projects.is_empty() { "" } else { job.project.as_str() };
     match session.past {
@@ -77,7 +78,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         @if count < group.size {
             p #shortfall class="muted intro" {
                 "The group has " (grouped(count)) " of its " (counted(group.size, "job"))
-                ". The others have not been submitted yet, or were deleted."
+                ". The other jobs have not been submitted yet, or were deleted."
             }
         }
         @if !group.parameters.is_empty() { (plot(&group, &columns, &view)) }
@@ -124,7 +125,7 @@ fn actions(session: &Session, group: &Group, view: &View) -> Markup {
     }
 }
 
-/// Cancels the active jobs. If that fails halfway, sending the form again cancels the rest.
+/// Cancels all active jobs of a group. If that fails halfway, submitting the form again cancels the rest.
 pub async fn cancel(session: Session, Path(id): Path<String>, Query(view): Query<View>, form: Form) -> PageResult {
     let request = ReasonRequest { reason: form.non_empty("reason") };
     // One request may cancel only some of the jobs.
@@ -162,7 +163,7 @@ fn back_to(id: &str, view: &View) -> PageResult {
     Ok(Redirect::to(&with_query(&format!("/groups/{id}"), [("project", &*view.project)])).into_response())
 }
 
-/// Downloads the whole table.
+/// Downloads a group's table of jobs, with their parameters and results, as a CSV file.
 pub async fn csv(session: Session, Path(id): Path<String>) -> PageResult {
     let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
     Ok(files::csv(&format!("{id}.csv"), group.to_csv().into()))
@@ -178,7 +179,8 @@ fn row(columns: &Columns<GroupRow>, job: &GroupRow) -> Row {
     }
 }
 
-/// Plots the first [`POINTS_MAX`] jobs that have succeeded and have not been recalled.
+/// Plots the results of a group's first [`POINTS_MAX`] successful jobs. Jobs whose results were recalled, because an
+/// agent turned out to be wrong, are left out.
 fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     let succeeded = || group.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
     let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
@@ -191,8 +193,8 @@ fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     Sample { noun: "job", columns: &columns.all, rows: &rows, description }.section(view)
 }
 
-/// Renders the group's table. The API returns all rows, so they are filtered, sorted and paged here. A page is
-/// identified by its first row.
+/// Renders the group's table of jobs. The API returns all rows, so they are filtered, sorted and paged here. The `page`
+/// parameter is the index of the first row to show.
 fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     let matching = group.rows.iter().filter(|job| view.state.is_empty() || job.state.name() == view.state);
     let mut rows: Vec<Row> = matching.map(|job| row(columns, job)).collect();

@@ -33,12 +33,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 const EVENTS_MAX: &str = "12";
-/// The events to list: those about the whole job, and failures.
+/// The event types in a job page's "Recent events": those about the job as a whole, and failures of its shards.
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
     result.rejected,agent.proven_wrong,task.settled,spot_check.abandoned,stages.compared";
 /// Credit events, which are listed if credits are shown. They are omitted for jobs with tasks, which have too many.
 const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunded";
-/// Time limit for each optional section that scans the job's history.
+/// Time limit for loading each optional section of a page that has to scan the job's events. If it is exceeded, the
+/// page is shown without that section's data.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
@@ -157,7 +158,8 @@ async fn recent_events(session: &Session, job: &Job) -> Result<Markup, Problem> 
     })
 }
 
-/// Returns the request that submitted the job. It is empty for a job from a list.
+/// Returns the request with which the job was submitted. The API leaves the request out when it lists jobs, so for such
+/// a job this returns an empty default.
 pub fn request_of(job: &Job) -> JobRequest {
     job.request.clone().and_then(|request| JobRequest::read(&request.into()).ok()).unwrap_or_default()
 }
@@ -208,7 +210,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
                 p {
                     @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
                     @if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
-                        "Its unverified results are lost. "
+                        "The job’s results have not been verified yet, and will be lost. "
                     } @else if command.is_some() {
                         "The results of finished tasks are kept. "
                     }
@@ -224,7 +226,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
     }
 }
 
-/// Renders the progress of a job that has no tasks.
+/// Renders the progress of a job of a built-in kind, which is counted in shards rather than tasks.
 fn progress(session: &Session, job: &Job) -> Markup {
     let progress = &job.progress;
     let stats = Properties::new()
@@ -325,7 +327,7 @@ fn verification(job: &Job) -> Markup {
         .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if(wrong_results > 0, "Failed checks", grouped(wrong_results))
-        .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available")
+        .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available to confirm the result")
         .add_if(skipped_checks > 0, "Skipped checks", grouped(skipped_checks))
         .add_if_some("Error rate (95% bound)", result.and_then(|result| error_bound(&result.error_bound)))
         .add_if_some("Providers", result.and_then(|result| result.providers))
@@ -343,7 +345,8 @@ fn verification(job: &Job) -> Markup {
     }
 }
 
-/// Formats the upper bound on the fraction of wrong results. A bound above 1% only reflects too few checks so far.
+/// Formats the statistical upper bound on the fraction of a job's results that are wrong, as a percentage. Returns
+/// `None` above 1%, because such a bound only shows that few results were checked.
 fn error_bound(fraction: &str) -> Option<String> {
     let fraction = fraction.parse::<f64>().ok().filter(|fraction| *fraction <= 0.01)?;
     Some(format!("≤\u{a0}{}%", rounded_to(fraction * 100.0, 2)))

@@ -24,7 +24,8 @@ pub struct JobRow<'j> {
 }
 
 impl<'j> JobRow<'j> {
-    /// Describes the job or, if it stands for its group in a collapsed list, that group.
+    /// Builds the row for a job. If the API has collapsed the job's whole group into this entry of the list, the row
+    /// describes that group instead.
     pub fn of(session: &Session, job: &'j Job) -> JobRow<'j> {
         let owner = job.owner.as_deref().unwrap_or_default();
         match job.collapsed() {

@@ -135,7 +135,8 @@ impl Params {
         ]
     }
 
-    /// Returns the URL of the next page. A page token is valid only for the same timestamps, so it pins `period`.
+    /// Returns the URL of the next page of jobs. It contains `period` as fixed timestamps, rather than as "today", for
+    /// example, because a page token is valid only with the same filters.
     fn next_url(&self, period: &[String; 2], token: &str) -> String {
         with_query("/jobs", self.options(period).into_iter().chain([("limit", &*self.limit), ("page", token)]))
     }

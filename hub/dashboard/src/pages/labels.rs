@@ -34,7 +34,8 @@ pub async fn save(session: Session, Path(id): Path<String>, form: Form) -> PageR
     Ok(Redirect::to(&format!("/jobs/{id}")).into_response())
 }
 
-/// Returns only what the user has edited, so that labels which were set in the meantime stay.
+/// Returns the changes between the labels that the form had `shown` and the `edited` ones, with null for a removed
+/// label. Sending only these changes keeps any labels that someone else has set in the meantime.
 fn patch(shown: &str, edited: &str) -> Map<String, Value> {
     let shown = parse(shown);
     let edited = parse(edited);

@@ -9,7 +9,7 @@ use forge_api::histogram::Histogram;
 use forge_api::readable::latency;
 use maud::{Markup, html};
 
-/// Histograms in `/metrics`, with their labels.
+/// The operations in the latency table, each as the name of its histogram in `/metrics` and the label to display.
 const STEPS: [(&str, &str); 4] = [
     ("http_server_request_duration_seconds", "API request"),
     ("forge_raft_commit_seconds", "Raft commit"),

@@ -27,7 +27,7 @@ const JOB_COLUMNS: [(&str, &str); 5] =
     [("Job", ""), ("Kind", "hide-sm"), ("User", ""), ("Submitted", "hide-sm"), ("Charged", "num")];
 const ENTRY_COLUMNS: [(&str, &str); 4] = [("Time", ""), ("Type", ""), ("Reference", ""), ("Amount", "num")];
 
-/// What each row of the page's table stands for.
+/// How the ledger page's table is broken down: one row per day, user, job or raw ledger entry.
 #[derive(Clone, Copy, PartialEq, Deserialize, Default)]
 #[serde(rename_all = "snake_case")]
 enum By {
@@ -158,11 +158,12 @@ async fn jobs(session: &Session, params: &Params) -> Result<Markup, Problem> {
     Ok(html! {
         (table(&JOB_COLUMNS, rows))
         (pagination(page.data.len(), None, "job", params.next_url(page.next_page_token.as_deref())))
-        p class="muted" { "Refunds and deleted jobs count only by day and by user." }
+        p class="muted" { "Refunds and deleted jobs are not in this table. They count only in the totals by day and by \
+            user." }
     })
 }
 
-/// Renders a page of the entries of the project's available credits.
+/// Renders one page of the raw ledger entries for the project's account of available credits.
 async fn entries(session: &Session, params: &Params) -> Result<Markup, Problem> {
     let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
     let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
@@ -188,7 +189,8 @@ fn entry_row(session: &Session, entry: &LedgerEntry) -> Markup {
     }
 }
 
-/// Fetches one page of the project's accounts, or with an `order` of the whole cluster's, each with its balance.
+/// Fetches up to 500 ledger accounts with their balances. If `order` is empty, they are the selected project's
+/// accounts. If it is `asc` or `desc`, they are the whole cluster's, in that order.
 async fn accounts(session: &Session, order: &str) -> Result<Vec<(Account, String)>, Problem> {
     let whole_cluster = if order.is_empty() { "" } else { "true" };
     let query = [("all", whole_cluster), ("order", order), ("limit", "500")];

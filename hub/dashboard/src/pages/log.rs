@@ -1,4 +1,5 @@
-//! The log page: all events, newest first, with time travel. The events of one job are shown as its history instead.
+//! The log page: all events, newest first, with a form for viewing the dashboard as of a past time. Filtering by a job
+//! shows that job's history instead.
 
 use super::events;
 use crate::api::with_query;
@@ -48,7 +49,7 @@ pub struct Params {
     page: String,
 }
 
-/// Shows one page of the event log, newest first, with the form for time travel.
+/// Shows one page of the event log, newest first, with the form for viewing the dashboard as of a past time.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     let job = params.subject.trim().parse::<JobId>().ok();
     if session.may(Permission::ReadLog) || job.is_some() {
@@ -80,7 +81,8 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
 
     let details = html! {
         span {
-            "An append-only record of every fact that the hub was told, and every decision that it derived from those. "
+            "An append-only record of every fact that the hub was told, and every decision that it derived from those \
+             facts. "
             "Verify it offline with "
             code { "forge audit export all.forge && forge audit verify all.forge" } "."
         }

@@ -43,11 +43,12 @@ pub struct Params {
     variant: String,
     /// ID of a job to prefill the form from.
     from: String,
-    /// With `from`: prefill the follow-up job that its result suggests.
+    /// If this is set, the form is prefilled with the follow-up job that the result of job `from` suggests, instead of
+    /// with a copy of that job.
     follow_up: String,
 }
 
-/// The state of the form.
+/// The state of the form for a new job: the request so far, and the estimate or error from its last submission.
 #[derive(Default)]
 struct Draft {
     request: JobRequest,
@@ -334,7 +335,8 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
             "/after",
             "After",
             after,
-            "Jobs that must succeed first, such as j12, j15. With j12=fits, a command finds that job’s files in fits.",
+            "Jobs that must succeed first, such as j12, j15. With j12=fits, a command finds the output files of j12 in \
+             the folder fits.",
         ),
     ];
     let priority = priority.unwrap_or(PRIORITY_DEFAULT);
@@ -358,7 +360,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
                 label {
                     span { "Priority" }
                     select name="priority" { @for level in 0..=9 { option selected[level == priority] { (level) } } }
-                    small { "Each step doubles the job’s share of agents." }
+                    small { "Each priority level doubles the job’s share of agents, relative to your other jobs." }
                 }
                 label {
                     span { "Verification" }
@@ -373,10 +375,10 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
                     small {
                         "How many results other agents recompute."
                         @if draft.is_command() {
-                            " By default none, because the program has to be deterministic."
+                            " By default none, because comparing results requires a deterministic program."
                         } @else {
                             " The default is standard spot checks."
-                            @if session.shows_credits() { " They are free; higher levels cost extra." }
+                            @if session.shows_credits() { " Standard spot checks are free; higher levels cost extra." }
                         }
                     }
                 }
@@ -385,7 +387,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
     }
 }
 
-/// Renders the fields that raise what each shard reserves.
+/// Renders the form fields for the CPUs, memory and disk space that each shard or task reserves.
 fn shard_resources(draft: &Draft) -> Markup {
     let required = draft.request.requirements.clone().unwrap_or_default();
     let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
@@ -408,7 +410,7 @@ fn shard_resources(draft: &Draft) -> Markup {
                             @if draft.is_command() {
                                 "Reserved for each task."
                             } @else {
-                                "The kind’s own estimate applies if it is higher."
+                                "A minimum. If the hub estimates that a shard needs more, its estimate applies."
                             }
                         }))
                     }

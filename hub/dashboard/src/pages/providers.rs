@@ -50,7 +50,7 @@ const EARNINGS_COLUMNS: [(&str, &str); 7] = [
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Params {
-    /// The page of the statement.
+    /// The page token for the table of earnings by day and agent. Empty for the first page.
     page: String,
 }
 
@@ -66,7 +66,7 @@ fn amounts(provider: &Provider) -> impl Iterator<Item = ((&'static str, &'static
     COLUMNS.into_iter().skip(1).zip([earned, held, payable, paid, forfeited].map(|amount| credits(amount)))
 }
 
-/// Appends the provider's credits to `rows`.
+/// Appends rows with the provider's earned, held, payable, paid and forfeited credits to `rows`.
 pub fn earnings(rows: Properties, provider: &Provider) -> Properties {
     amounts(provider).fold(rows, |rows, ((name, _), amount)| rows.add(name, amount))
 }
@@ -108,7 +108,7 @@ pub async fn list(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Providers", tab: "/agents", command, is_live: true, main }))
 }
 
-/// Shows a provider's earnings, what is held of them, and its payouts.
+/// Shows a provider's page: its earnings, the earnings that are not payable yet, and its payouts.
 pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
     let provider: Provider = session.api.get(format!("/v1/providers/{id}")).await?;
     let payouts_path = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
@@ -143,7 +143,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     Ok(layout::page(&session, Page { title: &title, tab, command: &command, is_live: params.page.is_empty(), main }))
 }
 
-/// Renders the held earnings with their dates, if there are any.
+/// Renders the table of a provider's held earnings, which are not payable yet, with when each amount becomes payable.
+/// Renders nothing if there are none.
 async fn held(session: &Session, id: &str) -> Result<Markup, Problem> {
     let page: page::Page<HeldEarnings> = session.api.get(format!("/v1/providers/{id}/held?limit={PAGE_SIZE}")).await?;
     let rows = page.data.iter().map(|row| {
@@ -160,7 +161,8 @@ async fn held(session: &Session, id: &str) -> Result<Markup, Problem> {
             section #held {
                 (heading_with_download("Held", &format!("/providers/{id}/held.csv")))
                 (table(&HELD_COLUMNS, rows))
-                @if page.next_page_token.is_some() { p class="muted" { "These are the first. The CSV file has them all." } }
+                @if page.next_page_token.is_some() { p class="muted" { "Only the first rows are shown. The CSV file \
+                    has all of them." } }
             }
         }
     })
@@ -206,7 +208,8 @@ fn heading_with_download(heading: &str, url: &str) -> Markup {
     html! { div class="row between" { h2 { (heading) } a href=(url) download { "Download CSV" } } }
 }
 
-/// Names the agent of a row. An agent without a host name has been forgotten, and so has no page.
+/// Renders the agent in a row of earnings. An agent without a `host` is one whose record the hub has dropped, so its ID
+/// is not linked. A row without an `agent` covers all agents.
 fn agent_name(session: &Session, agent: Option<&str>, host: Option<&str>) -> Markup {
     match (agent, host) {
         (Some(id), Some(host)) => html! { (host) " " (id_link(session, id)) },
@@ -274,7 +277,7 @@ fn pending_payout(session: &Session, payout: &Payout, provider_name: &str) -> Ma
             @if session.may_change(Permission::OperateCluster) {
                 div class="row" {
                     (action("confirm", "Confirm", "Mark the payout as paid.", "reference", "Payment reference"))
-                    (action("return", "Return", "Decline it. The provider keeps the credits.", "reason", "Reason"))
+                    (action("return", "Return", "Decline the payout. The provider keeps the credits.", "reason", "Reason"))
                 }
             }
         }
@@ -286,7 +289,7 @@ pub async fn request_payout(session: Session, Path(id): Path<String>, form: Form
     session.post_and_redirect(&format!("/v1/providers/{id}/payouts"), &request, &format!("/providers/{id}")).await
 }
 
-/// Confirms or returns a payout.
+/// Settles a provider's payout request: `confirm` marks it as paid, and `return` declines it.
 pub async fn settle_payout(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     // The provider's ID becomes part of the redirect's URL, so drop anything that could change the path.
     let provider: String = form.get("provider").chars().filter(char::is_ascii_alphanumeric).collect();

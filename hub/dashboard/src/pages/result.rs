@@ -21,7 +21,8 @@ use std::io;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-/// Larger arrays are not drawn, because every page view scans them.
+/// Maximum size of a result array that the dashboard draws. The limit exists because every page view scans the whole
+/// array.
 const ARRAY_BYTES_MAX: u64 = 32 << 20;
 /// Maximum size of a result document.
 const DOCUMENT_BYTES_MAX: usize = 32 << 20;
@@ -186,7 +187,8 @@ async fn panels(session: &Session, heatmaps: &Heatmaps) -> Result<Panels, Proble
     read_array(session, &heatmaps.array, move |npy| Panels::read(&owned, npy)).await
 }
 
-/// Streams an array through `parse` on a blocking thread.
+/// Downloads a result's `.npy` file, and streams it through `parse` on a blocking thread. Fails if the file is too
+/// large to preview.
 async fn read_array<T: Send + 'static>(
     session: &Session,
     array: &OutputFile,

@@ -94,7 +94,8 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
     }
 }
 
-/// Returns the word for how an attempt ended. That its result was wrong matters more than how it was discarded.
+/// Returns the status to display for an attempt. If its result was found to be wrong, that is `wrong`, regardless of
+/// how the attempt ended.
 pub fn outcome_of(attempt: &Attempt) -> &'static str {
     if attempt.wrong { "wrong" } else { attempt.status() }
 }

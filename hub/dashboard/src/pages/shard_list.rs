@@ -43,7 +43,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(params): Query
     let details = html! {
         span { "Job " (link(&format!("/jobs/{id}"), name_of(&job))) }
         @if job.tasks().is_some() {
-            span { "Each shard is a task. These are the scheduler’s states; the job’s page has the outcomes." }
+            span { "Each shard is a task. This list shows scheduling states; the job’s page shows whether each task \
+                succeeded." }
         }
     };
     let main = html! {

@@ -77,7 +77,8 @@ pub async fn load(session: &Session, job: &Job) -> Result<Vec<Shard>, Problem> {
     Ok(shards.map(|page| page.data).unwrap_or_default())
 }
 
-/// Draws one lane of attempts per agent. Returns `None` if there are no attempts.
+/// Draws a job's timeline as a Gantt chart, with one row of attempts per agent. Returns `None` if there are no
+/// attempts.
 pub fn section(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let attempts: Vec<&Attempt> = shards.iter().flat_map(|shard| &shard.attempts).collect();
     let end_ms = |attempt: &&Attempt| attempt.finished_at.as_deref().map_or(session.clock.now.0, epoch_ms);

@@ -1,4 +1,5 @@
-//! What is free, who is using the rest and what waits: the top of the overview, and a page with the full lists.
+//! A project's free capacity, its usage by user, and its waiting jobs. They appear at the top of the overview, and in
+//! full on the usage page.
 
 use crate::api::with_query;
 use crate::components::{MISSING, capitalize, link, page_header, sentence, table};
@@ -12,7 +13,8 @@ use forge_api::usage::{Measure, ProjectUsage, UserUsage, cpu_hours};
 use forge_charts::percent;
 use maud::{Markup, html};
 
-/// The colors of the viewer's colleagues. Any further colleagues share one part of a bar.
+/// CSS classes for the colors of other users in the capacity bars. Users beyond this number are merged into one
+/// segment.
 const COLORS: [&str; 4] = ["series-2", "series-3", "series-1", "series-4"];
 
 pub async fn load(session: &Session) -> Result<ProjectUsage, Problem> {
@@ -31,7 +33,8 @@ pub async fn show(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Usage", tab: "/", command: "forge usage", is_live: true, main }))
 }
 
-/// A part of a bar, and its entry in the legend.
+/// The resources that one user, or one category such as "Other work", occupies. It is drawn as a segment of the
+/// capacity bars, with an entry in their legends.
 struct Share {
     name: String,
     color: &'static str,
@@ -116,7 +119,8 @@ fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
     }
 }
 
-/// Renders up to `rows_max` sets of waiting jobs with their reasons, or nothing if none are waiting.
+/// Renders the table of waiting jobs and why they wait, or nothing if there are none. A row can stand for several
+/// similar jobs, and at most `rows_max` rows are shown.
 pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Markup {
     let shown = || usage.waiting.iter().take(rows_max);
     let rows = shown().map(|job_set| {

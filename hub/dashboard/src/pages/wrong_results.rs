@@ -13,9 +13,10 @@ use std::collections::BTreeMap;
 /// Maximum number of agents that are named.
 const AGENTS_MAX: usize = 3;
 
-/// Renders the notice, or nothing if no wrong result was caught.
+/// Renders a notice that verification has caught a wrong result in this job, or nothing if it has not.
 ///
-/// `shards` are those of the timeline. For a large job they may lack the wrong attempts, and no agent is named then.
+/// `shards` are the ones that were loaded for the job's timeline. For a large job, they may not include the wrong
+/// attempts, and the notice then names no agent.
 pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Markup, Problem> {
     // The API reveals this number only once the job has ended.
     if job.wrong_results.unwrap_or(0) == 0 {
@@ -40,16 +41,18 @@ pub async fn notice(session: &Session, job: &Job, shards: &[Shard]) -> Result<Ma
             }
             p {
                 @if job.state == JobState::Succeeded {
-                    "The hub discarded what it found to be wrong, and the job’s result does not include it."
+                    "The hub discarded the results that it found to be wrong, and the job’s result does not include \
+                     them."
                 } @else {
-                    "The hub discarded what it found to be wrong."
+                    "The hub discarded the results that it found to be wrong."
                 }
             }
         }
     })
 }
 
-/// Says what one agent got wrong and, if the viewer may see the agent, what has become of it.
+/// Renders a paragraph on the wrong results that one agent has returned. If the viewer may see the agent, it also says
+/// whether the agent has been removed or quarantined.
 async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> Result<Markup, Problem> {
     let agent: Option<Agent> = session.api.get_if_allowed(format!("/v1/agents/{id}")).await?;
     let example = shards.last().map_or("", |shard| shard.id.as_str());
@@ -65,8 +68,8 @@ async fn culprit(session: &Session, job: &Job, id: &str, shards: &[&Shard]) -> R
             }
             (link(&example_url, example)) "."
             @match agent.map(|agent| agent.trust_level) {
-                Some(TrustLevel::Removed) => " It has been removed.",
-                Some(TrustLevel::Quarantined) => " It is in quarantine.",
+                Some(TrustLevel::Removed) => " The agent has been removed.",
+                Some(TrustLevel::Quarantined) => " The agent is in quarantine.",
                 _ => {}
             }
         }

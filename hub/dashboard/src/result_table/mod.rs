@@ -18,14 +18,14 @@ use serde_json::Value;
 pub const PAGE_SIZE: usize = 25;
 /// Maximum number of columns of each [`Role`] in the table.
 const COLUMNS_MAX: usize = 20;
-/// Longer text in a cell is cut off.
+/// Maximum length of the text in a table cell. Longer text is cut off with an ellipsis.
 const CELL_BYTES_MAX: usize = 256;
 
 /// The filter, order and page of the table, and the axes of the plot. An empty string selects the default.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct View {
-    /// The page that shows this view.
+    /// The URL path of the page that shows this table.
     #[serde(skip)]
     pub path: String,
     /// The project of a group, if the API key can see several.
@@ -87,7 +87,7 @@ impl<R> Columns<R> {
     }
 }
 
-/// A value, which is missing by default.
+/// One cell of a table of results. The default cell has empty text, which means that the value is missing.
 #[derive(Clone, Default, Debug)]
 pub struct Cell {
     pub text: String,
@@ -125,9 +125,9 @@ pub struct Row {
     pub id: String,
     pub url: String,
     pub state: &'static str,
-    /// Why the row has that state.
+    /// Why the task or job is in this state, such as its error message.
     pub note: Option<String>,
-    /// One for each column.
+    /// The row's values, in the order of the table's columns.
     pub cells: Vec<Cell>,
 }
 
@@ -152,7 +152,7 @@ pub fn state_tabs(view: &View, counts: &[(&str, u64)]) -> Markup {
     }
 }
 
-/// One page of rows.
+/// One page of a table of tasks or jobs, with their parameters and results.
 pub struct Table<'t> {
     /// What a row is: `task` or `job`. It is also the sort key of the first column, and the default order.
     pub noun: &'static str,
@@ -252,7 +252,8 @@ fn cell(Cell { text, .. }: &Cell, class: &str) -> Markup {
     }
 }
 
-/// Renders a table whose columns are the user's. It may be wider than the page, so the keyboard can scroll it.
+/// Renders a table in a region that scrolls sideways, also with the keyboard. A table with a column for each of the
+/// user's parameters may be wider than the page.
 fn scrollable(name: &str, content: Markup) -> Markup {
     html! { div class="scroll results" role="region" aria-label=(name) tabindex="0" { table { (content) } } }
 }

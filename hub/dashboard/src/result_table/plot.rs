@@ -1,4 +1,5 @@
-//! A numeric column against a parameter, with one series for each value of a second parameter.
+//! Plots a numeric result of tasks or jobs against one of their parameters, with one series for each value of a second
+//! parameter.
 
 use super::{Cell, Column, Role, Row, View, scrollable};
 use crate::components::MISSING;
@@ -11,19 +12,19 @@ use std::collections::BTreeSet;
 pub const POINTS_MAX: usize = 1000;
 /// Height of the plot, in pixels.
 const HEIGHT: f64 = 320.0;
-/// The value of `series` that draws all rows alike.
+/// The value of the URL parameter `series` that puts all points into a single series.
 const NO_SERIES: &str = "none";
 /// Options of the scale menu: the axes that are logarithmic, and the label.
 const SCALES: [(&str, &str); 4] = [("", "Linear"), ("x", "Log x"), ("y", "Log y"), ("xy", "Log–log")];
 
-/// The rows that can be plotted.
+/// The tasks or jobs to plot, as rows of a results table. They may be only a sample of all rows.
 pub struct Sample<'s> {
     /// What a row is: `task` or `job`.
     pub noun: &'static str,
     pub columns: &'s [Column],
     /// The rows to plot, at most [`POINTS_MAX`].
     pub rows: &'s [Row],
-    /// Says which rows these are.
+    /// The plot's caption, which says which rows it shows, as in "All 40 succeeded tasks."
     pub description: String,
 }
 
@@ -93,8 +94,9 @@ impl<'s> Sample<'s> {
         cells.into_iter().map(|cell| cell.text.as_str()).collect()
     }
 
-    /// Returns the columns that the view names. By default, y is the first result, x is the first numeric parameter
-    /// that varies, and the series are the first other parameter with few enough values.
+    /// Chooses the columns for the x axis, the y axis and the series. The URL's choices in `view` take precedence. By
+    /// default, y is the first result, x is the first numeric parameter that varies, and the series come from the first
+    /// other parameter with few enough values. Returns `None` if there is no column for x or y.
     fn axes(&self, view: &View) -> Option<Axes> {
         let find_by_key =
             |among: &[usize], key: &str| among.iter().copied().find(|column| self.columns[*column].key == key);
@@ -148,7 +150,7 @@ impl<'s> Sample<'s> {
 
         let has_repeated_x = points.iter().any(|points| points.windows(2).any(|pair| pair[0][0] == pair[1][0]));
         if categories.is_empty() && has_repeated_x {
-            notes.push("Lines join the means.".into());
+            notes.push("Lines join the mean at each x value.".into());
         }
         let omitted = [(missing, "without a value"), (not_positive, "at or below zero on a log scale")];
         for (count, reason) in omitted.into_iter().filter(|(count, _)| *count > 0) {

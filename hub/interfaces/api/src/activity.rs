@@ -13,8 +13,8 @@ pub struct Minute {
     pub shards: u64,
     pub jobs_succeeded: u64,
     pub jobs_failed: u64,
-    /// Present only if the activity covers the whole cluster, because a client must not learn when its results are
-    /// being checked.
+    /// The outcomes of the result checks in this minute. Present only if the activity covers the whole cluster, because
+    /// a client must not learn when its results are being checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checks: Option<CheckOutcomes>,
 }
@@ -24,7 +24,8 @@ pub struct Minute {
 pub struct CheckOutcomes {
     /// Results that another agent has reproduced.
     pub confirmed: u64,
-    /// Results that lost against those of other agents, or that failed the hub's structural checks.
+    /// Results that were found wrong, because other agents computed a different one or the hub's structural checks
+    /// failed.
     pub wrong: u64,
     /// Checks that ended without a verdict, for example because no other agent could run the shard.
     pub undecided: u64,

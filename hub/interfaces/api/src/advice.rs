@@ -1,6 +1,7 @@
 //! What to reserve next time, if a job's request was far from what its tasks used.
 //!
-//! Each function takes the most that any task used. Following its advice leads to no further advice.
+//! Each function takes the highest usage of any of the job's tasks. A job that follows the advice, and uses the same
+//! again, gets no further advice.
 
 use crate::readable::{binary_bytes, span};
 use crate::remedy::{Suggestion, size};
@@ -8,14 +9,16 @@ use forge_event::DurationMs;
 use forge_spec::fields::duration;
 use forge_tasks::command::TIME_LIMIT_MAX;
 
-/// A task that has used more than this part of a limit was close to being stopped.
+/// If a task has used more than this percentage of its memory or time limit, a higher limit is suggested.
 const TIGHT_PERCENT: u128 = 90;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// Minimum saving for which less memory is suggested. The default reservation is too small to reach it.
+/// A smaller memory reservation is suggested only if it saves at least this many bytes. A job with the default
+/// reservation therefore never gets that advice.
 const SAVED_BYTES_MIN: u64 = 1 << 30;
 /// CPU use that is ignored, in thousandths of a CPU, so that a helper thread or noise does not suggest another CPU.
 const CPU_SLACK_PERMILLE: u64 = 200;
-/// A lower time limit is suggested only at this multiple of the time needed, because a generous limit costs little.
+/// A lower time limit is suggested only if the current limit is at least this many times the suggested one, because a
+/// generous limit costs little.
 const TIME_EXCESS_FACTOR: u64 = 4;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;

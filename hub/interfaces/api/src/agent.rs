@@ -52,14 +52,16 @@ pub struct Drain {
     pub reason: Option<String>,
 }
 
-/// Whose commands an agent's owner lets it run.
+/// What an agent's owner allows for jobs that run a client's own code: which projects may do so, and what they may
+/// access.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AllowedCommands {
-    /// Project IDs or names. Each project also has to allow the agent's provider.
+    /// The IDs or names of the projects whose commands the agent runs. Each project also has to allow the agent's
+    /// provider.
     pub projects: Vec<String>,
     /// Whether jobs that ask for the network may use it.
     pub network: bool,
-    /// Whether commands run although the machine cannot confine them.
+    /// Whether the agent runs commands even if its machine cannot isolate them in a sandbox.
     pub unconfined: bool,
     /// The secrets that the owner provides, as `PROJECT:NAME`.
     pub secrets: Vec<String>,
@@ -75,7 +77,8 @@ pub struct Agent {
     pub id: String,
     pub provider: String,
     pub provider_name: String,
-    /// Whether the agent is a trust anchor.
+    /// Whether the agent is a trust anchor: one that the operator trusts to settle disputes between other agents'
+    /// results.
     pub anchor: bool,
     /// The host name that the agent reports. It is not verified, and is empty until the agent first connects.
     #[schema(example = "node17")]
@@ -83,30 +86,33 @@ pub struct Agent {
     /// The release that the agent ran when it last connected or tried to. Empty before that.
     #[schema(example = "0.1.0")]
     pub release: String,
-    /// Both releases and what to do, if the state is `incompatible`.
+    /// If the state is `incompatible`, a message that names the agent's release and the hub's, and says what to do.
+    /// Otherwise null.
     pub incompatibility: Option<String>,
     /// ID of the token with which the agent enrolled.
     pub enrolment: String,
     #[schema(value_type = schema::AgentState)]
     pub state: AgentState,
-    /// Null unless an operator has drained the agent. An agent that is only shutting down has none.
+    /// The operator's order to give this agent no new work, or null if there is none. It is also null for an agent that
+    /// is only shutting down.
     pub drain: Option<Drain>,
     #[schema(value_type = schema::TrustLevel)]
     pub trust_level: TrustLevel,
-    /// Whether all projects are unlimited or, for a member, their own. Clients then do not show trust levels or
-    /// earnings.
+    /// Whether credits are unlimited in all projects or, if the caller is a project's member, in that project. Clients
+    /// then do not show the agent's trust level or earnings.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
-    /// Null if the trust level has never changed, and for a project's members.
+    /// The most recent change of the agent's trust level. Null if it has never changed, or if the caller is only a
+    /// project's member.
     pub trust_level_change: Option<TrustLevelChange>,
-    /// Number of results that passed a spot check. Null for a project's members.
+    /// Number of the agent's results that passed a spot check. Null if the caller is only a project's member.
     pub confirmed: Option<u64>,
-    /// Maximum number of concurrent leases at the agent's trust level, not counting the tasks of commands.
-    /// Null for a project's members.
+    /// Maximum number of concurrent leases at the agent's trust level, not counting the tasks of commands. Null if the
+    /// caller is only a project's member.
     pub lease_limit: Option<u32>,
     /// CPU class.
     pub class: String,
-    /// `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
+    /// The agent's GPUs as `MODEL:COUNT:MEMORY`, with the memory per GPU. Count and memory are omitted if unknown.
     #[schema(example = "a100:4:80GiB")]
     pub gpu: Option<String>,
     pub memory_bytes: u64,
@@ -115,9 +121,10 @@ pub struct Agent {
     /// The kinds of job that the agent accepts. An empty list means all kinds.
     pub kinds: Vec<String>,
     pub commands: AllowedCommands,
-    /// What the agent declared in its current or last session.
+    /// The resources that the agent offered when it last connected.
     pub capacity: Resources,
-    /// The resources that the agent's shards have reserved. Short shards that are prefetched have no reservation.
+    /// The resources that the agent's shards have reserved. Short shards that are assigned ahead of time, before a CPU
+    /// is free, have no reservation.
     pub reserved: Resources,
     /// The node that the agent is connected to.
     pub node: Option<String>,
@@ -131,8 +138,8 @@ pub struct Agent {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 110)]
     pub slowdown_percent: Option<u32>,
-    /// Whether the agent is connected and at least twice as slow as its class. At the end of a job, its shards get
-    /// speculative attempts on other agents.
+    /// Whether the agent is connected and at least twice as slow as is typical for its CPU class. Near the end of a
+    /// job, such an agent's shards are also started on other agents.
     pub slow: bool,
     /// The round-trip time between the agent and the node that it is connected to.
     pub rtt_ms: f64,
@@ -140,27 +147,33 @@ pub struct Agent {
     pub download_bytes_per_s: Option<u32>,
     /// Whether its connection runs through a WebSocket, because UDP is blocked.
     pub tunnelled: bool,
-    /// The share of its CPUs that have been assigned shards. 0 while it is idle or offline.
+    /// The share of the agent's CPUs that have been assigned shards, from 0 to 1000. It is 0 while the agent is idle or
+    /// offline.
     pub load_permille: u16,
     /// Moving average of the share of the agent's attempts that succeeded, from 0 to 1000.
     pub reliability_permille: u16,
     pub accepted: u64,
-    /// Attempts that ended without a valid result. A program that fails still delivers one.
+    /// Number of the agent's attempts that ended without a valid result. A task whose program fails is not counted,
+    /// because reporting that failure is a valid result.
     pub failed: u64,
-    /// The last 16 jobs that have set the agent aside, newest first. Absent if there are none. Only operators see them.
+    /// The last 16 jobs that stopped giving this agent tasks for a while, because their tasks failed on it and
+    /// succeeded elsewhere. Newest first, and absent if there are none. Only operators see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside_by: Vec<SetAsideBy>,
-    /// Covers only the projects that the API key may see. Absent if there are none.
+    /// The projects that give this agent only verified work, because other agents agreed on a different result than it
+    /// did. Covers only the projects that the API key may see. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outvoted_in: Vec<OutvotedIn>,
-    /// Earnings that wait for an operator's decision. Absent if there are none. Only operators see them.
+    /// The agent's earnings that are held until an operator has reviewed them, because it reported far more time for a
+    /// task than another agent needed. Absent if there are none. Only operators see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reviews: Vec<Review>,
-    /// Length of the agent's result chain.
+    /// Length of the agent's result chain: the sequence of its results, linked by hashes, that the agent signs.
     pub position: u64,
-    /// Position of the last signed result in the agent's result chain.
+    /// Position of the last result that the agent has signed, in the same sequence as `position`. Later results still
+    /// await a signature.
     pub signed: u64,
-    /// Measured speeds of the agent's CPU class, one per job kind. Empty for a project's members.
+    /// Measured speeds of the agent's CPU class, one per job kind. Empty if the caller is only a project's member.
     pub rates: Vec<MeasuredRate>,
 }
 
@@ -170,7 +183,8 @@ impl Agent {
         matches!(self.trust_level, TrustLevel::Quarantined | TrustLevel::Removed)
     }
 
-    /// Returns whether clients leave out the agent's trust level.
+    /// Returns whether clients should hide the agent's trust level. They do so where credits are unlimited, unless the
+    /// agent is quarantined or removed.
     pub fn hides_trust_level(&self) -> bool {
         self.unlimited && !self.is_barred()
     }
@@ -240,7 +254,8 @@ impl Agent {
     }
 }
 
-/// An agent's earnings from one project, which are held because it has reported far too much time for a verified task.
+/// An agent's earnings from one project that are held until an operator has reviewed them. A review is opened if the
+/// agent reports far more time for a task than another agent needed for the same task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Review {
     pub project: String,
@@ -251,7 +266,7 @@ pub struct Review {
     pub task: String,
     /// The time that the agent reported for the task.
     pub run_ms: u64,
-    /// The time of the task's fastest correct copy.
+    /// The shortest time in which another agent ran the same task with the correct result.
     pub copy_run_ms: u64,
 }
 
@@ -307,7 +322,7 @@ pub struct Provider {
     pub id: String,
     pub name: String,
     pub earned: String,
-    /// Earnings in holdback, which are forfeited if the results are proven wrong.
+    /// Earnings that cannot be paid out yet. They are forfeited if the results are proven wrong in the meantime.
     pub held: String,
     /// Earnings that can be paid out now.
     pub payable: String,
@@ -319,23 +334,25 @@ pub struct Provider {
 /// A token that enrols one agent or, if it is reusable, many.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Enrolment {
-    /// Log index of the event that created the token.
+    /// The token's ID, which is the log index of the event that created it.
     pub id: String,
-    /// Returned only once: a replayed request omits it.
+    /// The secret token. It is returned only once, on creation: a repeated request with the same idempotency key omits
+    /// it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub name: Option<String>,
     pub provider: String,
     pub provider_name: Option<String>,
-    /// Whether agents that enrol with the token become trust anchors.
+    /// Whether agents that enrol with the token become trust anchors, which are trusted to settle disputes between
+    /// other agents' results.
     pub anchor: bool,
     #[schema(value_type = schema::EnrolmentState)]
     pub state: EnrolmentState,
     /// Number of agents that have enrolled with the token.
     pub uses: u64,
-    /// Null if any number of agents may enrol.
+    /// Maximum number of agents that may enrol with the token. Null if there is no limit.
     pub max_uses: Option<u32>,
-    /// Null if it does not expire.
+    /// When the token expires. Null if it never does.
     pub expires_at: Option<String>,
 }
 
@@ -356,7 +373,7 @@ pub struct JoinToken {
     pub id: String,
     /// ID of the API key that created the token. The token works only for as long as that key does.
     pub created_with: Option<String>,
-    /// The name of that key's user.
+    /// The name of the user whose API key created the token.
     pub user_name: Option<String>,
     pub expires_at: String,
 }
@@ -367,7 +384,8 @@ pub struct NodeInvite {
     /// The ID with which the token can be revoked.
     #[serde(default)]
     pub id: String,
-    /// Returned only once: a replayed request omits it.
+    /// The secret token. It is returned only once, on creation: a repeated request with the same idempotency key omits
+    /// it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
     pub expires_at: String,

@@ -22,7 +22,8 @@ pub struct RunningTask {
     pub task: u32,
     #[schema(value_type = crate::schema::Phase)]
     pub phase: Phase,
-    /// Absent unless the task is in the phase `running` or `delivering`.
+    /// The task's current use of time, CPU and memory. Absent unless the task is in the phase `running` or
+    /// `delivering`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveUsage>,
 }

@@ -18,7 +18,8 @@ pub fn value(text: &str) -> Value {
     }
 }
 
-/// Parses the numbers that JSON would reject or misread. Returns `None` for anything else, even `12`.
+/// Parses the number notations that a JSON parser would reject, such as `.2`, or would read as a float although they
+/// are whole numbers, such as `1e8`. Returns `None` for anything else, including plain numbers such as `12`.
 fn number(text: &str) -> Option<Value> {
     // JSON would reject `.2`, and read `1e8` as a float.
     let differs_from_json = text.contains(['e', 'E']) || text.trim_start_matches('-').starts_with('.');

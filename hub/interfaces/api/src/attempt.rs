@@ -8,7 +8,8 @@ use utoipa::ToSchema;
 pub use forge_event::{Phase, Role};
 
 named! {
-    /// How an attempt ended. The manual's page on attempts says what each outcome counts against, and who pays for it.
+    /// How an attempt ended. The manual's page on attempts explains each outcome, which limit it counts towards,
+    /// and who pays for the attempt.
     #[derive(ToSchema)]
     pub enum AttemptOutcome {
         Accepted = "accepted",
@@ -39,7 +40,8 @@ named! {
     }
 }
 
-/// One attempt to compute a shard or to run a task. A task that was taken back before it started has had no attempt.
+/// One attempt to compute a shard or to run a task. An assignment of a task that was withdrawn before the task started
+/// does not count as an attempt.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Attempt {
     #[schema(example = "j1842.17.1")]
@@ -49,7 +51,8 @@ pub struct Attempt {
     #[schema(value_type = schema::Role)]
     pub role: Role,
     pub agent: String,
-    /// When the shard was queued; null for speculative attempts, copies and spot checks.
+    /// When the shard was queued. Null if the attempt duplicates another one: a speculative attempt, a second run for
+    /// verification, or a spot check.
     pub queued_at: Option<String>,
     /// When the attempt was assigned.
     pub started_at: String,
@@ -59,9 +62,10 @@ pub struct Attempt {
     pub outcome: Option<AttemptOutcome>,
     /// Whether the program failed or the agent lost the work, as opposed to a success or a planned stop.
     pub failed: bool,
-    /// Whether the attempt's result is known to be wrong: it failed the hub's structural checks, it was outvoted, or
-    /// its agent was found dishonest and the result differs from the one that the job has used. A `recalled` result
-    /// need not be wrong. Absent if false.
+    /// Whether the attempt's result is known to be wrong. That is so if it failed the hub's structural checks, if other
+    /// agents agreed on a different result, or if its agent was found dishonest and the result differs from the one
+    /// that the job has used. A `recalled` result was only discarded as a precaution, and need not be wrong. Absent if
+    /// false.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub wrong: bool,
     /// Why the attempt ended, for people to read. Null while it is running, and if it was accepted.

@@ -17,13 +17,14 @@ pub const DIGESTS_MAX: usize = 1000;
 pub const IMPLICIT_HEADER: &str = "forge-implicit";
 /// Request header that is `1` if the client accepts a redirect to the object store.
 pub const DIRECT_HEADER: &str = "forge-direct";
-/// Warns a client that submits a job that the hub's disk is filling up.
+/// Response header with a warning for the user, for example that the hub's disk is filling up.
 pub const WARNING_HEADER: &str = "forge-warning";
-/// Says which part of a blob an upload is, counting from 0.
+/// Request header that marks an upload as one part of a multipart upload. Its value is the part's number, from 0.
 pub const PART_HEADER: &str = "forge-part";
 /// Request header that completes a multipart upload. Its value is the number of parts to join; the request has no body.
 pub const JOIN_HEADER: &str = "forge-join";
-/// Request header with the size of a blob whose parts follow [`part_range`], and can thus be written in place.
+/// Request header with the total size of a blob that is uploaded in parts. It promises that the parts are split as by
+/// [`part_range`], so the hub can write each one directly at its offset.
 pub const SIZE_HEADER: &str = "forge-size";
 /// Maximum number of parts of one blob.
 pub const PARTS_MAX: u64 = 8;
@@ -32,7 +33,7 @@ pub const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
 const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
 
-/// Returns the place of a part in a blob that is split evenly into [`PARTS_MAX`] parts.
+/// Returns the byte range of the part with this number, in a blob that is split evenly into [`PARTS_MAX`] parts.
 pub fn part_range(blob_bytes: u64, part: u64) -> core::ops::Range<u64> {
     blob_bytes * part / PARTS_MAX..blob_bytes * (part + 1) / PARTS_MAX
 }
@@ -46,7 +47,8 @@ request! {
     pub struct ExistsRequest {
         /// The blobs to look up.
         digests: Vec<Digest> = required(list(Type::Blob, 0..=DIGESTS_MAX)),
-        /// Keep the blobs that exist for one new job, or else for a day, even if the jobs that hold them are deleted.
+        /// Protect the blobs that exist from deletion until a new job uses them, for at most a day. They are then kept
+        /// even if the jobs that currently use them are deleted.
         claim: Option<bool> = optional(Type::Boolean),
     }
 }
@@ -110,11 +112,13 @@ pub struct Blob {
     pub media_type: String,
     /// Whether a client uploaded the blob explicitly. If not, it is deleted with the last of its jobs.
     pub uploaded: bool,
-    /// Up to 10 of the jobs that hold the blob: unfinished jobs that use it, and finished ones whose output or implicit upload it is.
+    /// Up to 10 of the jobs that keep the blob from being deleted: unfinished jobs that use it, and finished jobs that
+    /// produced it or for which it was uploaded automatically.
     pub jobs: Vec<String>,
     /// When the blob was last stored, or a job that used it finished.
     pub last_used_at: String,
-    /// When the retention period will delete the blob. Null if there is none, or while a job holds the blob.
+    /// When the blob will be deleted for being unused. Null if there is no retention period, or while a job keeps the
+    /// blob.
     pub expires_at: Option<String>,
 }
 
@@ -130,23 +134,23 @@ pub enum SignedOperation {
 pub struct Usage {
     /// Size of all files.
     pub bytes: u64,
-    /// Size of the uploads that no job holds.
+    /// Total size of the uploaded files that no job refers to.
     pub unused_bytes: u64,
-    /// The jobs that hold the most, largest first.
+    /// The jobs whose files take the most space, largest first.
     pub jobs: Vec<JobUsage>,
 }
 
-/// The files that one job holds: its inputs, outputs, logs and values.
+/// The storage that one job uses for its inputs, outputs, logs and Python values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct JobUsage {
     pub id: String,
     pub name: Option<String>,
     pub project: String,
     pub owner: Option<String>,
-    /// Null while the job is active.
+    /// When the job ended. Null while it is active.
     pub ended_at: Option<String>,
     pub bytes: u64,
-    /// Size of the files that only this job holds, which is the space that deleting the job frees.
+    /// Size of the files that only this job refers to, which is the space that deleting the job frees.
     pub exclusive_bytes: u64,
 }
 

@@ -8,20 +8,21 @@ use utoipa::ToSchema;
 
 /// What happened to the earnings of one agent on one day.
 ///
-/// Over all rows, `earned` less `forfeited` and `released` is what is still held, apart from the pay for results that
-/// have yet to be signed. `released` less `paid` is what is payable or has been requested.
+/// Summed over all rows, `earned` − `forfeited` − `released` is the amount that is still held, not counting the pay for
+/// results that their agents have yet to sign. `released` − `paid` is the amount that is payable or has been requested
+/// as a payout.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DailyEarnings {
-    /// In UTC.
+    /// The date, in UTC.
     #[schema(example = "2026-11-23")]
     pub day: String,
-    /// Null for payouts, and for sums over several agents.
+    /// The agent's ID. Null in a row for payouts, and in a row that sums several agents.
     pub agent: Option<String>,
-    /// The agent's host name, unless the hub has forgotten the agent.
+    /// The agent's host name. Null if the hub has dropped its record of the agent.
     pub host: Option<String>,
     /// How many shards and tasks were paid for on this day, including checks of other agents' results.
     pub results: u64,
-    /// The pay for those results.
+    /// The credits earned for the shards and tasks in `results`.
     pub earned: String,
     /// Held earnings that were lost on this day.
     pub forfeited: String,
@@ -62,7 +63,7 @@ impl DailyEarnings {
     }
 }
 
-/// An amount that a provider has lost or missed.
+/// An amount that a provider has forfeited, or by which its pay was reduced, with the reason.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Deduction {
     pub reason: DeductionReason,
@@ -70,15 +71,16 @@ pub struct Deduction {
 }
 
 named! {
-    /// Why a provider has lost or missed some pay. `wrong_result` and `refunded` make up `forfeited`, whereas `shared`
-    /// and `not_signed` have already been left out of `earned`.
+    /// Why a provider received less than the full price of some work. Amounts with the reasons `wrong_result` and
+    /// `refunded` add up to `forfeited`. Amounts with `shared` and `not_signed` were never included in `earned`.
     #[derive(ToSchema)]
     pub enum DeductionReason {
         /// A result was found to be wrong, or an operator removed the agent as dishonest.
         WrongResult = "wrong_result",
         /// An operator returned the earnings to the client.
         Refunded = "refunded",
-        /// The hub's fee did not cover a second computation, so the two agents split one payment.
+        /// A second agent computed the shard to check it. The hub's fee did not cover that, so the two agents split one
+        /// payment.
         Shared = "shared",
         /// The agent did not sign its results in time.
         NotSigned = "not_signed",
@@ -87,27 +89,30 @@ named! {
 }
 
 impl DeductionReason {
-    /// Returns words that follow the amount.
+    /// Returns the phrase that follows the amount in a statement, such as "forfeited for a wrong result".
     fn words(self) -> &'static str {
         match self {
             DeductionReason::WrongResult => "forfeited for a wrong result",
             DeductionReason::Refunded => "refunded to a client by the operator",
-            DeductionReason::Shared => "less earned, to pay for checks of its results",
+            DeductionReason::Shared => "less earned, to pay for checks of the agent's results",
             DeductionReason::NotSigned => "less earned, as results were not signed in time",
             DeductionReason::Unknown => "deducted",
         }
     }
 }
 
-/// Earnings that cannot be paid out yet. All of a provider's add up to its `held` credits.
+/// An amount of a provider's earnings that cannot be paid out yet, with the reason. These amounts add up to the
+/// provider's `held` credits.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HeldEarnings {
-    /// Null for the pay that waits for signatures, which is summed over all agents.
+    /// The agent that earned the amount. Null for the pay for results that have not been signed yet, which is summed
+    /// over all agents.
     pub agent: Option<String>,
     pub host: Option<String>,
     pub amount: String,
     pub reason: HoldReason,
-    /// When the holding period ends. Null if it has not begun, because the amount is unsigned or under review.
+    /// When the holding period ends and the amount becomes payable. Null if that period has not begun, because the
+    /// results have not been signed yet or the earnings are under review.
     pub payable_at: Option<String>,
 }
 
@@ -128,8 +133,8 @@ impl HeldEarnings {
         let minute = self.payable_at.as_deref().and_then(|at| at.get(..16)).unwrap_or_default().replace('T', " ");
         match self.reason {
             HoldReason::Quarantined => format!("{minute} UTC, but not while the agent is quarantined"),
-            HoldReason::UnderReview => "a holding period after the operator has ended the review".into(),
-            HoldReason::Unsigned => "a holding period after its results have been signed".into(),
+            HoldReason::UnderReview => "one holding period after the operator has ended the review".into(),
+            HoldReason::Unsigned => "one holding period after the agents have signed their results".into(),
             HoldReason::HoldingPeriod | HoldReason::Unknown => format!("{minute} UTC"),
         }
     }
@@ -150,7 +155,7 @@ named! {
 /// What a project spent on one day, or what one of its users spent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Spending {
-    /// In UTC. Null if the rows are by user.
+    /// The date, in UTC. Null if the rows are by user.
     #[schema(example = "2026-11-23")]
     pub day: Option<String>,
     /// The ID of the user who submitted the jobs. Null if the rows are by day, and for refunds and keys without a user.
@@ -158,7 +163,7 @@ pub struct Spending {
     pub user_name: Option<String>,
     /// What jobs were charged.
     pub charged: String,
-    /// What an operator returned from the earnings of faulty agents.
+    /// The credits that an operator refunded to the project, out of the earnings of faulty agents.
     pub refunded: String,
     /// `charged` less `refunded`.
     pub spent: String,
@@ -170,7 +175,7 @@ impl Spending {
         self.day.as_deref().or(self.user_name.as_deref()).unwrap_or(crate::usage::NO_USER)
     }
 
-    /// Returns the header row for [`Spending::csv_row`], if the rows are `by` day or user.
+    /// Returns the header row for [`Spending::csv_row`]. `by` is the name of its first column: `day` or `user`.
     pub fn csv_heading(by: &str) -> String {
         csv::line([by, "charged", "refunded", "spent"])
     }

@@ -67,7 +67,8 @@ pub fn types() -> &'static [EventType] {
     &TYPES
 }
 
-/// Returns the schema of each variant of an enum, which is an object whose only property holds the variant's fields.
+/// Returns the JSON Schema of each variant of the enum `T`. Each schema is an object with a single property, which
+/// holds the variant's fields.
 fn variants_of<T: JsonSchema>() -> Vec<Value> {
     let mut settings = SchemaSettings::draft2020_12().for_serialize();
     settings.inline_subschemas = true;
@@ -79,7 +80,8 @@ fn variants_of<T: JsonSchema>() -> Vec<Value> {
     serde_json::from_value(schema["oneOf"].take()).expect("an enum has variants")
 }
 
-/// Removes what only makes sense in Rust from one level of a schema.
+/// Prepares one level of a generated JSON Schema for publication: removes `format` and `default`, and converts the
+/// description from a Rust doc comment to plain Markdown.
 fn tidy(schema: &mut schemars::Schema) {
     schema.remove("format");
     schema.remove("default");
@@ -103,8 +105,9 @@ fn as_prose(comment: &str) -> String {
     crate::readable::capitalize(&text.replace("`crate::", "`"))
 }
 
-/// Describes one event type. `variant` is its schema within [`Event`], and `exported` has the variants of
-/// [`EventData`], which replace the stored fields of some types.
+/// Builds the catalogue entry for one event type. `variant` is its schema within [`Event`], the stored form. `exported`
+/// has the schemas of [`EventData`], which are used instead for the types whose public fields differ from the stored
+/// ones.
 fn describe(name: &'static str, category: Category, variant: &Value, exported: &[Value]) -> EventType {
     let text = |schema: &Value| schema["description"].as_str().unwrap_or_default().to_owned();
     let stored = variant["properties"].as_object().and_then(|fields| fields.values().next()).expect("one property");

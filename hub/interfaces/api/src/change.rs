@@ -57,7 +57,8 @@ fn settings(others: &[&str]) -> impl Iterator<Item = Field> {
     names.filter_map(move |name| fields.iter().find(|field| field.name == *name).cloned())
 }
 
-/// Returns the one option of tasks that can change while they run.
+/// Returns the description of the `time_limit` field in a patch. It is the only task option that can change while a
+/// job's tasks run.
 fn time_limit_field() -> Option<Field> {
     let field = TaskOptions::fields().into_iter().find(|field| field.name == "time_limit")?;
     let description = "Raise the time limit of all tasks, including running ones. It cannot be lowered or reset.";
@@ -67,10 +68,11 @@ fn time_limit_field() -> Option<Field> {
 /// Returns the fields of a retry that apply only to a job with tasks.
 fn task_fields() -> impl Iterator<Item = Field> {
     let inputs = "The digest of a manifest of input files, in place of the original's. Only for a command.";
-    let failed = "Run only the tasks that did not succeed. The new job also has the rows and files of those that did.";
+    let failed =
+        "Run only the tasks that did not succeed. The new job keeps the results and files of the tasks that did.";
     let from_start = "Start every task from the beginning instead of its last checkpoint.";
-    let spec = "A merge patch of a Python job's spec, with corrected calls. With `failed_only`, its `items` must be as \
-                many as the original has tasks, including added ones.";
+    let spec = "A merge patch of a Python job's spec, with corrected calls. With `failed_only`, `items` must have one \
+        entry for each task of the original job, including added tasks.";
     let retry_only_fields = [
         optional("spec", Type::Variants, spec),
         optional("inputs", Type::Blob, inputs),
@@ -143,7 +145,7 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
 pub struct Retry {
     /// The request that resubmits the job, patched and labelled with the original's ID.
     pub request: Value,
-    /// With `failed_only`, the job whose successful tasks do not run again, if there are any.
+    /// With `failed_only`, the job whose successful tasks are reused instead of running again. `None` if all tasks run.
     pub reused: Option<JobId>,
     /// Whether tasks start from their last checkpoints.
     pub resumes: bool,
@@ -227,10 +229,11 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
 request! {
     /// Body of `POST /v1/jobs/{id}/tasks`.
     pub struct AddTasksRequest {
-        /// The number for the first of these tasks, which is the job's number of tasks so far.
+        /// The number that the first of the added tasks gets. It must equal the number of tasks that the job has so
+        /// far.
         first: u32 = required(Type::Integer(0..=OPEN_JOB_TASKS_MAX)),
-        /// A random string. Without one, two clients that add the same spec at the same number with the same API key
-        /// count as one client that has repeated its request.
+        /// A random string that makes the request unique. Without it, if two clients with the same API key add the same
+        /// spec with the same `first`, the hub takes the second request for a repeat of the first.
         nonce: Option<String> = optional(Type::String),
         /// A spec of the job's kind. It inherits the job's options, such as `time_limit` and `retries`, and cannot
         /// change them.
@@ -239,7 +242,7 @@ request! {
 }
 
 impl AddTasksRequest {
-    /// Returns the request that would submit these tasks as a job like `job`.
+    /// Returns the request that would submit these tasks as a new job, with the kind and the task options of `job`.
     pub fn as_submission(&self, job: &JobSubmitted) -> Value {
         let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
         let options = TaskOptions::fields();
@@ -256,14 +259,15 @@ impl AddTasksRequest {
     }
 }
 
-/// The outcome of retiring a group of Python workers.
+/// The outcome of a request to stop a group of Python worker processes that agents keep running between calls.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, Deserialize, utoipa::ToSchema)]
 pub struct RetiredWorkers {
-    /// Whether every connected agent that may have had such workers has confirmed in time that they are gone.
+    /// Whether every connected agent that may have had such worker processes confirmed, in time, that it has stopped
+    /// them.
     pub confirmed: bool,
 }
 
-/// The numbers that added tasks have been given.
+/// The task numbers that were given to the tasks added to a job: `count` consecutive numbers, starting at `first`.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, Deserialize, utoipa::ToSchema)]
 pub struct AddedTasks {
     pub first: u32,

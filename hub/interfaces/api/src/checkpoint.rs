@@ -6,26 +6,30 @@ use forge_event::JobId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The last state that a task has saved and delivered. It is kept however the task ends.
+/// The latest checkpoint of a task that has reached the hub: files from which a later attempt can resume. It is kept
+/// however the task ends.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Checkpoint {
     /// ID of the job that saved the checkpoint. In a retry, this is an earlier job until the task saves a new
     /// checkpoint.
     pub job: String,
     pub saved_at: String,
-    /// The checkpoint paths and the outputs at that time. Absent unless the task was requested with `checkpoint=true`.
+    /// The files in the checkpoint: those under the job's checkpoint paths, and the task's outputs at that time. Absent
+    /// unless the task was requested with `checkpoint=true`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<TaskOutput>,
 }
 
-/// The checkpoints from which a retry starts. The counts are 0 until it has been planned.
+/// How many tasks of a retried job resume from the original job's checkpoints. The counts are 0 until the retry has
+/// been planned.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Resumption {
     /// The job that is retried.
     pub job: String,
     /// The number of tasks that start from a checkpoint.
     pub tasks: u32,
-    /// The number of tasks whose newest checkpoint did not arrive. They start from an older one, or from the beginning.
+    /// The number of tasks whose newest checkpoint never reached the hub. They start from an older checkpoint, or from
+    /// the beginning.
     pub undelivered: u32,
     /// A human-readable warning about the `undelivered` checkpoints. Null if there are none.
     pub warning: Option<String>,

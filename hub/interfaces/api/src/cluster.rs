@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// What the status and the check before an upgrade say about a cluster of two.
+/// The warning about a cluster with exactly two nodes, which both the cluster's status and the check before an upgrade
+/// show.
 pub const TWO_NODES_WARNING: &str =
     "The two nodes need each other: writes stop while either is down. Add a third node to tolerate a failure";
 
@@ -18,7 +19,7 @@ named! {
         Learner = "learner",
         Follower = "follower",
         Leader = "leader",
-        /// Removed, but the cluster still needs its vote or its files.
+        /// The node has been removed, but stays for now because the cluster still needs its vote or its files.
         Leaving = "leaving",
         ..
     }
@@ -38,13 +39,14 @@ named! {
         Degraded = "degraded",
         /// Responding, but not storing log entries, for example because its disk is full or hangs.
         Stalled = "stalled",
-        /// Rolled back to an earlier copy of its data. It does not vote until it has caught up.
+        /// The node's data was rolled back to an earlier copy, for example by restoring a disk snapshot. It does not
+        /// vote until it has caught up.
         Repairing = "repairing",
         /// Running, but there is no leader to replicate from.
         Leaderless = "leaderless",
         /// Running, but unable to reach the leader, which other nodes can reach.
         Disconnected = "disconnected",
-        /// Running a release with another cluster format.
+        /// Running a release whose cluster format (the version of the log and the state) differs from the cluster's.
         Incompatible = "incompatible",
         /// Shut down or not responding.
         Lost = "lost",
@@ -76,12 +78,12 @@ pub struct Member {
     pub peer_rtt_ms: std::collections::BTreeMap<String, f64>,
     /// Free bytes on the disk that holds the node's log.
     pub disk_free_bytes: Option<u64>,
-    /// The directory whose disk hangs: `data`, `log` or `blobs`. Absent if none does.
+    /// The node's directory whose disk has stopped responding: `data`, `log` or `blobs`. Absent if all disks respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hanging_disk: Option<String>,
     /// Software version; null while the node is unreachable.
     pub version: Option<String>,
-    /// The cluster format of that version.
+    /// The cluster format of the node's release. Nodes work together only if they have the same format.
     pub cluster_format: Option<u8>,
     /// `HOST:PORT` that agents connect to.
     pub agents: String,
@@ -89,7 +91,7 @@ pub struct Member {
     pub peers: String,
     /// The node has archived and verified the log up to this index.
     pub archived_index: u64,
-    /// Null while the node is unreachable.
+    /// How many of the cluster's blobs the node has a copy of. Null while the node is unreachable.
     pub files: Option<MemberFiles>,
 }
 
@@ -142,8 +144,8 @@ pub struct Quorum {
     pub size: u64,
     /// Number of voters that are caught up and have every file.
     pub healthy: u64,
-    /// Number of additional voters that can fail without the loss of a file, such that the rest still include a
-    /// majority whose disks work and that can all reach each other.
+    /// How many more voting nodes can fail while the cluster keeps working and loses no file. The remaining nodes must
+    /// still form a majority whose disks work and that can all reach each other.
     pub failure_tolerance: u64,
 }
 
@@ -153,7 +155,8 @@ pub struct Cluster {
     pub id: String,
     /// The node that served the request.
     pub node: String,
-    /// The leader, if it has a majority. It is set even if only other nodes than this one can reach it.
+    /// The ID of the leader, or null if no leader has a majority. It is set even if the node that served the request
+    /// cannot reach the leader itself.
     pub leader: Option<String>,
     /// The Raft term.
     pub term: u64,
@@ -169,14 +172,15 @@ pub struct Cluster {
     pub broken_links: Vec<Vec<String>>,
     /// Whether a membership change is in progress.
     pub changing: bool,
-    /// Whether the cluster has just been founded, and accepts no work until all of its declared nodes vote.
+    /// Whether the cluster has just been created from a declared list of nodes, and accepts no work until all of those
+    /// nodes have joined and can vote.
     #[serde(default)]
     pub forming: bool,
     /// Whether this node is missing part of the log's history.
     pub incomplete: bool,
     pub storage_degraded: bool,
     pub rules: RulesHealth,
-    /// What holds up jobs or soon will, such as a full disk, with one sentence for each.
+    /// Conditions that are holding up jobs or soon will, such as a full disk, with one sentence for each.
     pub warnings: Vec<String>,
     /// Damage on the node that served the request; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -203,9 +207,9 @@ named! {
     #[derive(ToSchema)]
     pub enum RulesState {
         Healthy = "healthy",
-        /// There was a bug in the last 24 hours. It affected only the jobs or requests that triggered it.
+        /// The rules hit a bug in the last 24 hours. It affected only the jobs or requests that triggered it.
         Contained = "contained",
-        /// Some decision steps are suspended.
+        /// The hub skips some of its decision steps because of a bug. `suspended_steps` names them.
         Degraded = "degraded",
         /// The leader rejects all writes.
         Halted = "halted",
@@ -213,23 +217,24 @@ named! {
     }
 }
 
-/// The state of the rules, and its cause.
+/// Whether the hub's decision logic (the rules) has hit a bug, and what the consequences are.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RulesHealth {
     pub state: RulesState,
     /// The decision steps that are being skipped, such as `retirement`.
     pub suspended_steps: Vec<String>,
-    /// Null unless a bug was recorded in the last 24 hours.
+    /// The most recent bug in the hub's decision logic. Null unless one was recorded in the last 24 hours.
     pub last_fault: Option<RulesFault>,
 }
 
-/// A bug in the rules, as its `rules.faulted` event records it.
+/// A bug that occurred in the hub's decision logic (the rules), as its `rules.faulted` event records it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RulesFault {
     pub index: u64,
     pub at: String,
     pub message: String,
-    /// The jobs that triggered the bug and failed, until they retire.
+    /// The jobs that triggered the bug, and have failed as a result. A job is listed only until it is retired from the
+    /// hub's live state.
     pub jobs: Vec<String>,
 }
 
@@ -237,10 +242,14 @@ impl RulesHealth {
     /// Describes the bug and its consequences, or returns `None` if the rules are healthy.
     pub fn problem(&self) -> Option<String> {
         if self.state == RulesState::Halted {
-            return Some("The leader rejects all writes because of a bug in the rules. See its log output.".into());
+            return Some(
+                "The leader rejects all writes because of a bug in the rules that make the hub's decisions. See its \
+                 log output."
+                    .into(),
+            );
         }
         let RulesFault { index, at, message, jobs } = self.last_fault.as_ref()?;
-        let mut text = format!("The rules hit a bug at {at} (event {index}): {message}.");
+        let mut text = format!("The hub's decision rules hit a bug at {at} (event {index}): {message}.");
         for (label, names) in [("Failed jobs", jobs), ("Suspended steps", &self.suspended_steps)] {
             if !names.is_empty() {
                 text += &format!(" {label}: {}.", names.join(", "));
@@ -282,11 +291,11 @@ pub struct Pruning {
     pub unreadable_index: u64,
     /// Whether the node is still carrying out a request to prune further.
     pub pending: bool,
-    /// What can be pruned before the time in `before`; null if that is nothing.
+    /// The part of the log that is older than the `before` parameter and can be pruned. Null if there is none.
     pub prunable: Option<Prunable>,
 }
 
-/// A range of archive segments that can be pruned.
+/// A range of old events, stored in whole archive segments, that can be deleted from the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Prunable {
     /// Indices of the first and the last event.
@@ -344,7 +353,8 @@ named! {
         Blocked = "blocked",
         /// All checks have passed, and nothing was changed.
         Ready = "ready",
-        /// Writes in the old format have ended, and the nodes are restarting or waiting to be replaced.
+        /// The cluster has stopped writing in the old format, and the nodes are restarting with the new release or
+        /// waiting to be replaced.
         Switching = "switching",
         ..
     }
@@ -359,8 +369,8 @@ pub struct Upgrade {
     pub cluster_format: u8,
     /// The nodes that have responded to the check.
     pub nodes: Vec<NodeReleases>,
-    /// What blocks the upgrade, with one sentence for each. While it is `switching` to a `target`, these are the nodes
-    /// that may not be replaced yet.
+    /// What blocks the upgrade, with one sentence for each obstacle. If the upgrade was started with a `target` and is
+    /// `switching`, these name the nodes that must not be replaced yet.
     pub obstacles: Vec<String>,
     /// The kinds of jobs that have to finish before the upgrade.
     pub incompatible_kinds: Vec<String>,
@@ -381,7 +391,8 @@ pub struct Health {
     /// Outcome of each readiness check; absent for the liveness probe.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checks: BTreeMap<String, bool>,
-    /// Absent for the liveness probe. Only `halted` makes a node unready.
+    /// Whether the hub's decision logic has hit a bug. Only `halted` makes a node unready. Absent for the liveness
+    /// probe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rules: Option<RulesState>,
 }

@@ -19,8 +19,8 @@ pub struct ClusterSummary {
     pub provider_count: u64,
     pub work: WorkSummary,
     pub credits: CreditSummary,
-    /// Up to 5 incidents: first the removals, then the quarantines, then the outvoted agents. Each group starts with
-    /// its newest.
+    /// Up to 5 incidents with agents: first the removed agents, then the quarantined ones, then those whose result
+    /// other agents have outvoted. Each group starts with its newest incident.
     pub incidents: Vec<Incident>,
     /// The number of incidents, including those that are not listed.
     pub incident_count: u64,
@@ -91,17 +91,19 @@ named! {
     /// What has happened to an agent.
     #[derive(ToSchema)]
     pub enum IncidentKind {
-        /// It was removed as dishonest in the last 24 hours.
+        /// The agent was removed as dishonest in the last 24 hours.
         Removed = "agent_removed",
-        /// It is in quarantine.
+        /// The agent is in quarantine.
         Quarantined = "agent_quarantined",
-        /// Other agents have outvoted its result for a task, so a project gives it only verified work.
+        /// Other agents agreed on a different result for a task than this agent did, so a project gives it only work
+        /// that is verified.
         Outvoted = "agent_outvoted",
         ..
     }
 }
 
-/// An agent that the hub has stopped relying on.
+/// An agent that the hub has stopped relying on, because it was removed as dishonest, quarantined, or outvoted by other
+/// agents.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Incident {
     pub kind: IncidentKind,

@@ -51,7 +51,9 @@ codes! {
         "The body is not valid JSON, or a query parameter or header is malformed. With status 422, a field has an invalid value, and `errors` identifies each such field by JSON pointer. Nothing was applied."
         "#/priority: expected an integer from 0 to 9";
     IncompatibleClient "incompatible_client" 400 no "Incompatible client"
-        "The cluster format in the request's `Forge-Version` header differs from the hub's by more than one. Install the hub's release of the client. Nothing was applied."
+        "The client's release is too far from the hub's: the cluster format in the request's `Forge-Version` header \
+         differs from the hub's by more than one. Install the same release of the client as the hub runs. Nothing was \
+         applied."
         "the client is 0.1.0 (cluster format 1), but the hub is 0.3.0 (cluster format 3); install release 0.3.0 of the client";
     UnknownField "unknown_field" 422 no "Unknown field"
         "Unknown fields are rejected so that a typo is never silently ignored. `errors` identifies the field and `suggestions` has the closest match. Nothing was applied."
@@ -72,7 +74,9 @@ codes! {
         "A spec can only refer to blobs in its own project. Upload the file first: `forge blob put FILE` prints its digest."
         "#/spec/A: the project has no blob blake3:41c7…";
     BadSignature "bad_signature" 403 no "Invalid signed URL"
-        "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it expires. Request a new one with `POST /v1/blobs/sign`. An agent's URLs are valid while it holds the lease that they came with."
+        "A signed URL is valid for one method on one blob of one project, with a fixed size or range, until it \
+         expires. Request a new URL with `POST /v1/blobs/sign`. The URLs that an agent gets with a lease are valid \
+         only while it holds that lease."
         "invalid signature";
     OffsetMismatch "offset_mismatch" 409 no "Upload offset mismatch"
         "A resumed upload must continue where the previous upload to this node stopped. `upload_offset` has that position, as does the response to a HEAD request for the same URL."
@@ -105,7 +109,8 @@ codes! {
         "The object was created after the point in time requested with `?at=`. Ask for a later point, or leave out `at` to read the present state."
         "job j1842 not found as of event 1200; it was created later";
     PointInTimeUnsupported "point_in_time_unsupported" 400 no "Point-in-time read not supported"
-        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent activity, tasks, blob contents or exports. Leave out `at` for those."
+        "`?at=` works for any read that is derived from the log. It does not apply to writes, node health, recent \
+         activity, tasks, blob contents or exports. Leave out `at` for those requests."
         "this operation does not accept `at`";
     MethodNotAllowed "method_not_allowed" 405 no "Method not allowed"
         "The path exists, but not for this HTTP method. Use one of the methods in the response's `Allow` header."
@@ -168,7 +173,8 @@ codes! {
         "An election is in progress, a majority of the nodes is down, or this node cannot reach the leader. In the last case, `leader` names it. Nothing was applied. Retry, preferably on another node."
         "the cluster has no leader; try again";
     Forming "forming" 503 yes "Cluster is forming"
-        "The cluster has just been founded, and accepts no writes until all of its declared nodes vote. Nothing was applied. Retry. If this lasts, the log of the missing node says what it is waiting for."
+        "The cluster has just been created, and accepts no writes until all of its declared nodes have joined and can \
+         vote. Nothing was applied. Retry. If this lasts, the log of the missing node says what it is waiting for."
         "the cluster is still forming, and accepts work once all of its nodes have joined; try again";
     ReplicaBehind "replica_behind" 503 yes "Replica behind"
         "This node has not yet reached the index in `Forge-Min-Index`. Retry, or try another node."
@@ -180,10 +186,14 @@ codes! {
         "The node's disk is full, failing or hanging, or the node is repairing a damaged file. Nothing was applied. Try again or use another node; `forge cluster status` shows the cause."
         "node n2 is low on disk space";
     BlobStoreUnavailable "blob_store_unavailable" 503 yes "Blob store unavailable"
-        "The object store is unreachable or denies access to this node or, in a cluster without an object store, a node that may have the blob is unreachable. See the node's log for the cause. Nothing was applied. An interrupted upload can be resumed from the offset that a HEAD request returns."
+        "The object store is unreachable, or denies access to this node. In a cluster without an object store, this \
+         means that a node that may have the blob is unreachable. See the node's log for the cause. Nothing was \
+         applied. An interrupted upload can be resumed from the offset that a HEAD request returns."
         "the object store is unreachable";
     OutcomeUnknown "outcome_unknown" 504 yes "Outcome unknown"
-        "The leader was lost after the request was proposed, or the request timed out. Retry with the same `Idempotency-Key`, which guarantees that it is applied at most once."
+        "The leader failed while it was committing the request, or the request timed out, so the request may or may \
+         not have been applied. Retry with the same `Idempotency-Key`, which guarantees that it is applied at most \
+         once."
         "the request may or may not have been applied; retry with the same Idempotency-Key";
 }
 
@@ -201,7 +211,7 @@ impl Code {
         }
     }
 
-    /// The value of `Retry-After`.
+    /// Returns the seconds for the response's `Retry-After` header, or `None` if a retry would not help.
     pub fn retry_after_s(self) -> Option<u32> {
         self.retryable().then_some(1)
     }

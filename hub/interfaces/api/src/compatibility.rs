@@ -24,12 +24,13 @@ pub fn parse_header(text: &str) -> Option<Version> {
     Some(Version { format, release })
 }
 
-/// Returns whether a hub serves a client.
+/// Returns whether a hub accepts requests from a client of this version: their cluster formats differ by at most one.
 pub fn is_served(client: Version, hub: Version) -> bool {
     client.format.abs_diff(hub.format) <= 1
 }
 
-/// Names both versions, and says how to make them match.
+/// Returns the message for a client whose version differs from the hub's. It names both versions, and says how to make
+/// them match.
 pub fn advice(client: Version, hub: Version) -> String {
     let alternative = if client > hub { ", or upgrade the hub" } else { "" };
     let release = hub.release;

@@ -17,17 +17,19 @@ use utoipa::ToSchema;
 request! {
     /// An earlier job of the same project that has to finish first.
     pub struct DependencyRequest {
-        /// The job's ID. It may be active, or have succeeded at any time.
+        /// The ID of the earlier job. That job may still be active, or may have succeeded at any time in the past.
         job: String = required(formats::id::<JobId>("a job ID", "j1842")),
-        /// The folder in which a command finds the job's output files. Defaults to the job's ID; empty for no files.
+        /// The folder in which the new job's command finds the earlier job's output files. Defaults to the earlier
+        /// job's ID. With an empty string, the new job gets no files.
         folder: Option<String> = optional(folder()),
-        /// Also start if the job fails or is cancelled, with the files of those of its tasks that have succeeded.
+        /// Start the new job even if the earlier job fails or is cancelled. The new job then gets the output files of
+        /// the tasks that succeeded.
         accepts_failure: Option<bool> = optional(Type::Boolean),
-        /// Run only the tasks whose command, inputs or environment differ from those of this job, and take over its
-        /// results for the others. Only for commands, and for one dependency.
+        /// Run only the tasks whose command, inputs or environment differ from those in the earlier job, and reuse that
+        /// job's results for the other tasks. This works only for commands, and can be set on only one dependency.
         reuse: Option<bool> = optional(Type::Boolean),
-        /// Assume that what the tasks read from volumes and the network has not changed, which the hub cannot check.
-        /// Required for `reuse` if the tasks have either.
+        /// Assume that the data which the tasks read from volumes and the network has not changed, which the hub cannot
+        /// check. Required for `reuse` if the tasks use a volume or the network.
         assume_unchanged: Option<bool> = optional(Type::Boolean),
     }
 }
@@ -43,7 +45,8 @@ fn folder() -> Type {
 }
 
 impl DependencyRequest {
-    /// Converts a validated request for a job of `adapter`'s kind. The hub has yet to look up the dependency.
+    /// Converts a validated entry of `after` to the dependency that is stored with a job of `adapter`'s kind. Whether
+    /// the earlier job exists or has finished is not checked here.
     pub(crate) fn into_dependency(self, adapter: &dyn Adapter) -> Dependency {
         // The folder defaults to the dependency's ID. An empty name asks for no folder.
         let mut folder = self.folder;
@@ -89,13 +92,15 @@ pub struct JobDependency {
     /// Whether the dependent job also starts if this one fails or is cancelled. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub accepts_failure: bool,
-    /// Whether the dependent job takes over results, as with `reuse` or a retry with `failed_only`. Absent if not.
+    /// Whether the dependent job reuses results of this job, as with `reuse` or a retry with `failed_only`. Absent if
+    /// not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub reuse: bool,
     /// The properties of a task that must match for its result to be reused. Absent unless the request had `reuse`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub compared: Vec<String>,
-    /// What may have changed unnoticed since the reused tasks ran. Absent unless the request had `reuse`.
+    /// What the hub could not compare, and so may have changed unnoticed since the reused tasks ran. Absent unless the
+    /// request had `reuse`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_compared: Vec<String>,
 }
@@ -114,7 +119,8 @@ impl JobDependency {
         }
     }
 
-    /// Returns a line for `compared` and one for `not_compared`, or none if the jobs are not compared.
+    /// Returns the lines `compared: …` and `not compared: …`, which tell the user what the hub checked before it reused
+    /// this job's results. Empty if `reuse` was not requested.
     pub fn comparison_lines(&self) -> Vec<String> {
         let lists = [("compared", &self.compared), ("not compared", &self.not_compared)];
         let filled = lists.into_iter().filter(|(_, names)| !names.is_empty());
@@ -127,7 +133,8 @@ fn is_compared(dependency: &Dependency) -> bool {
     matches!(dependency.reuse, Some(Reuse::Unchanged | Reuse::AssumedUnchanged))
 }
 
-/// Returns the spec of a job, if its commands are compared with those of this dependency.
+/// Returns the command spec of `job` if that job reuses the results of `dependency` for its unchanged tasks, and
+/// otherwise `None`.
 fn compared_spec(dependency: &Dependency, job: &JobSubmitted) -> Option<Spec> {
     if !is_compared(dependency) {
         return None;
@@ -146,7 +153,8 @@ pub(crate) fn check_reuse(job: &JobSubmitted) -> Result<(), Vec<FieldFault>> {
         let earlier = job.after[position].job;
         let detail =
             format!("required to reuse {earlier}, because changes to {} cannot be detected", sources.join(" and "));
-        let fix = "add it if what the tasks read there is still the same; otherwise, run them all without reuse";
+        let fix =
+            "add it if the data that the tasks read there is still the same; otherwise, run all tasks without reuse";
         faults.add(format!("/after/{position}/assume_unchanged"), FailureCode::MissingField, detail, fix);
     }
     crate::fields::finish(faults, Some(()))

@@ -1,4 +1,5 @@
-//! The files that a command has written but not declared, and the outputs that would keep them.
+//! Files that a command wrote but that were discarded because they are not declared as outputs, and suggestions for
+//! output patterns that would keep them.
 
 use crate::readable::grouped;
 use crate::remedy::{self, Suggestion};
@@ -11,9 +12,9 @@ use utoipa::ToSchema;
 /// Files that a task has written, and that were discarded because they match none of its outputs.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct DiscardedFiles {
-    /// Up to 8 paths. One with a final slash is a folder that has such files.
+    /// The paths of up to 8 discarded files. A path with a final slash is a folder that contains discarded files.
     pub names: Vec<String>,
-    /// The number of further files and folders.
+    /// The number of further discarded files and folders that are not listed in `names`.
     pub unnamed_count: u32,
 }
 
@@ -48,12 +49,13 @@ impl DiscardedFiles {
         let names = Vec::from_iter(self.names.iter().map(|name| format!("`{name}`"))).join(", ");
         match u64::from(self.unnamed_count) {
             0 => names,
-            count if names.is_empty() => format!("{} whose name cannot be shown", grouped(count)),
+            count if names.is_empty() => format!("{} with a name that cannot be shown", grouped(count)),
             count => format!("{names} and {} more", grouped(count)),
         }
     }
 
-    /// Returns output patterns for these files, and for their likely names in tasks with other `parameters`.
+    /// Returns output patterns that would have kept these files. A name that seems to depend on the task's `parameters`
+    /// becomes a wildcard, so that the pattern also matches the files of other tasks.
     fn patterns(&self, parameters: &[String]) -> BTreeSet<String> {
         // Only a wildcard is sure to match the files whose names are unknown.
         if self.unnamed_count > 0 {
@@ -70,7 +72,8 @@ fn is_outside(name: &str) -> bool {
     name.starts_with(IN_HOME) || name.starts_with(OUTSIDE)
 }
 
-/// Returns a file's name, or a glob for its extension if the name may vary or cannot be spelled in a pattern.
+/// Turns a file name into an output pattern. That is the name itself, or a glob such as `*.csv` if the name probably
+/// differs between tasks or has special characters.
 fn generalize(name: &str, parameters: &[String]) -> String {
     fn words(text: &str) -> impl Iterator<Item = &str> {
         text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 pub const DIFFERENCES_MAX: usize = 50;
 
 named! {
-    /// Something that a task produces.
+    /// A kind of output that is compared between two runs of a task.
     #[derive(ToSchema)]
     pub enum Product {
         /// An output file, link or empty folder. Modification times are not compared.
@@ -23,7 +23,7 @@ named! {
 }
 
 named! {
-    /// How the second run differs from the first.
+    /// How an output of a task's second run differs from that of the first run.
     #[derive(ToSchema)]
     pub enum ProductChange {
         Changed = "changed",
@@ -33,7 +33,7 @@ named! {
     }
 }
 
-/// One product that differs between the two runs of a task.
+/// One output, such as a file or stdout, that differs between two runs of a task.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProductDifference {
     pub product: Product,
@@ -42,7 +42,7 @@ pub struct ProductDifference {
     pub change: ProductChange,
 }
 
-/// One of the runs in a dispute.
+/// One run of a task whose runs on different agents produced different results.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DisputedRun {
     pub agent: String,
@@ -50,20 +50,21 @@ pub struct DisputedRun {
     pub cpu_class: Option<String>,
     /// The attempt's number.
     pub attempt: u16,
-    /// Whether a majority with the same class of CPU had another result.
+    /// Whether this run was outvoted: a majority of the runs on the same class of CPU agreed on a different result.
     pub outvoted: bool,
     pub agrees_with_first: bool,
 }
 
-/// A task whose runs have disagreed.
+/// A task that ran on several agents for verification, and produced different results.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TaskDispute {
     pub task: u32,
     /// The runs, starting with those that had the most frequent result.
     pub results: Vec<DisputedRun>,
-    /// Up to 50 differences between the first run and the first that disagrees with it, if they have ended alike.
+    /// Up to 50 outputs that differ between the first run and the first run that disagrees with it. They are listed
+    /// only if both runs ended in the same way; otherwise, see `outcomes`.
     pub differences: Vec<ProductDifference>,
-    /// How those two runs have ended, if that differs.
+    /// How the first run and the first run that disagrees with it ended, if they ended differently. Otherwise null.
     #[schema(example = "exit 0, but exit 1")]
     pub outcomes: Option<String>,
 }
@@ -103,7 +104,8 @@ impl TaskDispute {
     }
 }
 
-/// A job's first 199 disputes and its last one, in the order in which they ended.
+/// The tasks of a job whose runs produced different results, in the order in which these disputes ended. Of more than
+/// 200, only the first 199 and the last one are listed.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Disputes {
     pub data: Vec<TaskDispute>,

@@ -1,4 +1,4 @@
-//! The envelope of events.
+//! The fields that all events have in the REST API and in exports.
 
 use forge_contract::export::Exported;
 use forge_spec::fields::integer;
@@ -8,12 +8,13 @@ use utoipa::ToSchema;
 
 pub use forge_contract::export::{EventData, LedgerPosting};
 
-/// The value of the `Prefer` header with which an auditor does without the fields that take a replay of the log.
+/// The value of the `Prefer` request header that asks for events without the fields, such as their causes, that the hub
+/// can only compute by replaying the log.
 pub const WITHOUT_REPLAY: &str = "return=minimal";
 
 /// An event, as it appears in lists, streams and NDJSON exports.
 ///
-/// A reader gets the same fields from all of them. Only a key with `audit:read` sees the fields from `seq` onwards.
+/// An event has the same fields in all three. Only a key with `audit:read` sees the fields from `seq` onwards.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct LogEntry {
     /// The event's position in the log, from 1.
@@ -33,13 +34,14 @@ pub struct LogEntry {
     /// The user's name. Unlike the ID, it can change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
-    /// The fields depend on `type`. The [catalogue](crate::catalogue) has their schemas.
+    /// The event's own fields, which depend on its `type`. The [catalogue](crate::catalogue) of event types has their
+    /// schemas.
     #[schema(value_type = Object)]
     pub data: Value,
     /// Number of the event batch, starting at 1. A batch has some facts, followed by the decisions that were made next.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub batch: Option<u64>,
-    /// Version of the rules that decided the batch.
+    /// Version of the hub's decision rules that were in force for the event's batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rules_version: Option<u32>,
     /// True for a decision, which the hub derives from earlier events. False for a fact, which comes from outside.
@@ -60,10 +62,11 @@ pub struct LogEntry {
     /// Digest of the request's `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idempotency: Option<String>,
-    /// Fingerprint of the request.
+    /// Digest of the request that caused the event. The hub uses it to detect an `Idempotency-Key` that is reused for a
+    /// different request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// Head of the hash chain; only on the last event of a batch.
+    /// The latest hash of the log's hash chain after this event's batch. Present only on the last event of a batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub head: Option<String>,
     /// Head of the hash chain after the event's batch.
@@ -75,10 +78,11 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
-    /// Returns an event without the fields for auditors. Gaps in `seq`, for example, would reveal hidden spot checks.
+    /// Converts an event for an ordinary client, leaving out the fields that only auditors may see. Gaps in `seq`, for
+    /// example, would reveal hidden spot checks.
     pub fn for_client(event: &Exported) -> LogEntry {
         let mut entry = LogEntry::common(event);
-        // The job that gets the resources may be another project's.
+        // Hide which job a task is preempted for, because that job may belong to another project.
         if matches!(event.data, EventData::PreemptionOrdered { .. }) {
             entry.data["for_job"] = Value::Null;
             entry.data["for_shard"] = Value::Null;

@@ -5,7 +5,8 @@ use crate::readable::{capitalize, counted, credits, grouped, value};
 use forge_event::{Event, FailureCode, Role, Runs, TrustReason};
 use serde_json::Value;
 
-/// Describes an event in one line. If its type says it all, the description is the type: `Key revoked`.
+/// Describes an event in one line. If there is nothing to add to the event's type, the description is just the type in
+/// words, such as `Key revoked`.
 pub fn describe(event: &LogEntry) -> String {
     event.payload().and_then(details).unwrap_or_else(|| capitalize(&event.r#type.replace(['.', '_'], " ")))
 }
@@ -39,7 +40,10 @@ fn details(data: EventData) -> Option<String> {
         ShardAssigned { shards, agent, .. } => format!("{} assigned to {agent}", shard_list(&shards)),
         ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
         AgentExcluded { agent, task, .. } => {
-            format!("Agent {agent} set aside for the job after task {task} failed there")
+            format!(
+                "Agent {agent} set aside for the job after task {task} failed there; it gets no more of the job's \
+                 tasks for a while"
+            )
         }
         ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
             format!("{} handed back by {agent} before starting", shard_list(&shards))
@@ -59,7 +63,9 @@ fn details(data: EventData) -> Option<String> {
         CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),
         AttemptLogged { shard, agent, .. } => format!("Error output for shard {shard} received from {agent}"),
         ResultReceived { shards, agent, .. } => format!("{} received from {agent}", results(&shards)),
-        ResultsSigned { upto, .. } => format!("Results signed up to position {}", grouped(upto)),
+        ResultsSigned { upto, .. } => {
+            format!("Results signed up to position {} in the agent's sequence of results", grouped(upto))
+        }
 
         CreditIssued { amount, reference, .. } => {
             with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
@@ -97,7 +103,7 @@ fn details(data: EventData) -> Option<String> {
         }
         StorageChanged { fault: Some(fault) } => format!("Storage fault: {fault}"),
         StorageChanged { fault: None } => "Storage recovered".into(),
-        RulesFaulted { node, message, .. } => format!("Bug in the rules on {node}: {message}"),
+        RulesFaulted { node, message, .. } => format!("Bug in the hub's decision rules on {node}: {message}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
         ProjectChanged { name, weight, unlimited, .. } => {
@@ -120,7 +126,9 @@ fn details(data: EventData) -> Option<String> {
         AttemptsObserved { attempts, .. } => {
             format!("{} entered a new phase", counted(attempts.len() as u64, "attempt"))
         }
-        TasksResumed { checkpoints, .. } => format!("{} taken over", counted(checkpoints.len() as u64, "checkpoint")),
+        TasksResumed { checkpoints, .. } => {
+            format!("{} taken over from an earlier job", counted(checkpoints.len() as u64, "checkpoint"))
+        }
         AttemptSalvaged { shard, agent, .. } => format!("Logs of interrupted task {shard} received from {agent}"),
         AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
         VerificationChanged { settings, .. } => {
@@ -131,7 +139,7 @@ fn details(data: EventData) -> Option<String> {
     })
 }
 
-/// Like [`details`], for an event whose type publishes all of its fields.
+/// Like [`details`], for the event types whose public form is the same as their stored form.
 fn details_from_fields(event: Event) -> Option<String> {
     use forge_event::*;
     Some(match event {
@@ -167,10 +175,12 @@ fn details_from_fields(event: Event) -> Option<String> {
                 format!("Task {task} settled: {} outvoted by {}", list(&outvoted), list(&agreeing))
             }
         }
-        Event::AgentClaimed(e) => format!("Claimed by {}", e.user),
+        Event::AgentClaimed(e) => format!("Claimed by {}, who confirmed that they own the agent", e.user),
         Event::UserConsentSet(e) if e.is_allowed => format!("Allowed {} to run their jobs in place", e.provider),
         Event::UserConsentSet(e) => format!("Stopped {} from running their jobs in place", e.provider),
-        Event::AgentCleared(AgentCleared { project, .. }) => format!("Cleared for the unchecked work of {project}"),
+        Event::AgentCleared(AgentCleared { project, .. }) => {
+            format!("Cleared for the unchecked work of {project}: the agent may run its unverified jobs again")
+        }
         Event::SchedulingChanged(e) => match e.preempt_after {
             Some(after) => format!("Preemption starts after a wait of {}", crate::retention::show_period(after)),
             None => "Preemption turned off".into(),
@@ -217,13 +227,15 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::LeaderResumed(LeaderResumed { node }) => format!("Leader {node} resumed after a stall"),
         Event::ClockRead(ClockRead { node }) => format!("Leader {node} recorded the time"),
         Event::LeasesPaused(LeasesPaused { missing }) => {
-            format!("All agents lost at once, {missing} of them with work; leases paused")
+            format!("All agents lost at once, {missing} of them with work; leases paused so that they do not expire")
         }
         Event::LeasesResumed(LeasesResumed { missing: 0 }) => "Agents returned; leases resumed".into(),
         Event::LeasesResumed(LeasesResumed { missing }) => {
-            format!("Leases resumed without {missing} of the lost agents")
+            format!("Leases resumed, although {missing} of the lost agents did not return")
         }
-        Event::BlobsClaimed(BlobsClaimed { digests, .. }) => format!("Blobs claimed for a new job: {}", digests.len()),
+        Event::BlobsClaimed(BlobsClaimed { digests, .. }) => {
+            format!("Blobs protected from deletion for a new job: {}", digests.len())
+        }
         Event::ProjectConsentSet(ProjectConsentSet { provider, is_allowed: true, .. }) => {
             format!("Provider {provider} allowed to run commands")
         }
@@ -244,7 +256,7 @@ fn details_from_fields(event: Event) -> Option<String> {
             None => format!("Pool {} reported its machines", poll.name),
         },
         Event::PoolDeferred(PoolDeferred { pool, is_deferring: true }) => {
-            format!("Pool {pool} waits for the machines of other pools")
+            format!("Pool {pool} waits for the machines of other pools instead of starting its own")
         }
         Event::PoolDeferred(PoolDeferred { pool, .. }) => format!("Pool {pool} no longer waits for other pools"),
         Event::PoolLost(PoolLost { pool }) => format!("Pool {pool} has stopped polling"),
@@ -257,13 +269,13 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::EnrolmentForgotten(EnrolmentForgotten { enrolment }) => {
             format!("Enrolment token {enrolment} is no longer listed")
         }
-        Event::ProviderSuspended(_) => "Suspended: too many of its agents were proven wrong".into(),
+        Event::ProviderSuspended(_) => "Provider suspended: too many of its agents were proven wrong".into(),
         Event::AgentRejected(rejected) => format!("Rejected: {}", rejected.reason),
         Event::AgentStopping(_) => "Shutting down".into(),
         Event::AgentDrained(AgentDrained { reason: Some(reason), .. }) => format!("Drained: {reason}"),
         Event::AgentDrained(_) => "Drained".into(),
         Event::AgentUndrained(_) => "Drain lifted".into(),
-        Event::AgentForgotten(_) => "Forgotten after a long absence".into(),
+        Event::AgentForgotten(_) => "Agent's record dropped after a long absence".into(),
         Event::AgentLost(AgentLost { reason, .. }) => format!("Disconnected: {}", reason.name()),
         Event::TasksCancelRequested(TasksCancelRequested { tasks, .. }) => {
             format!("Cancellation of {} requested", counted(tasks.count(), "task"))
@@ -291,7 +303,7 @@ fn trust_reason(reason: TrustReason) -> &'static str {
         TrustReason::Requested => "requested by an operator",
         TrustReason::Contradicted | TrustReason::Outvoted => "other agents returned a different result",
         TrustReason::InvalidResult => "a result failed the hub's structural checks",
-        TrustReason::Refuted => "an anchor returned a different result",
+        TrustReason::Refuted => "an anchor (a trusted agent) returned a different result",
         TrustReason::ProvenWrong => "proven wrong",
         TrustReason::Provider | TrustReason::Suspended => "other agents of its provider were proven wrong",
         TrustReason::Verified => "its results passed spot checks",

@@ -29,34 +29,38 @@ pub struct Explanation {
     pub funnel: Vec<FunnelStep>,
     /// The best candidates. Empty if the caller is not allowed to see agents.
     pub agents: Vec<AgentVerdict>,
-    /// For a job or shard that is waiting for an agent, the pools that the caller sees. Absent if there are none.
+    /// For a job or shard that is waiting for an agent: whether each pool that the caller can see could start a
+    /// suitable machine. Absent if there are no such pools.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolVerdict>,
     pub suggestions: Vec<Suggestion>,
-    /// Null for agents, for jobs that have not been planned yet, and in an unlimited project.
+    /// What the job or shard costs. Null for agents, for jobs that have not been planned yet, and in a project with
+    /// unlimited credits.
     pub cost: Option<Cost>,
     pub last_failure: Option<LastFailure>,
-    /// For a job that reuses another, and for its tasks: what was reused, and what has changed. Absent otherwise.
+    /// For a job that reuses an earlier job's results, and for its tasks: sentences on what was reused and what has
+    /// changed. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reuse: Vec<String>,
-    /// For a task that was retried or interrupted, the last few of its shard's `attempts`. Absent otherwise.
+    /// For a task that was retried or interrupted, its last few attempts. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempts: Vec<Attempt>,
     /// For a job or shard that waits because its agents are busy, who is using them. Absent otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub holders: Vec<Holder>,
-    /// In that case, when the job's next shard should start at the latest, if nothing else is submitted and every task
-    /// runs until its time limit. The estimate ignores preemption, which can move the start either way. Absent if the
-    /// time cannot be told, as when very much other work goes first.
+    /// For a job or shard that waits because its agents are busy: when the job's next shard should start at the latest,
+    /// if nothing else is submitted and every task runs until its time limit. The estimate ignores preemption, which
+    /// can move the start either way. Absent if no time can be estimated, for example because a great deal of other
+    /// work goes first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_start: Option<String>,
 }
 
-/// What someone's running shards use of the agents that a waiting shard needs.
+/// The resources that one user or project is using on the agents that a waiting shard needs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Holder {
-    /// The project's name. Null in the one entry for everyone whom the caller may not see, or who holds too little to
-    /// be listed.
+    /// The project's name. Null in a single entry that sums up all others: those whom the caller may not see, and those
+    /// who use too little to be listed.
     pub project: Option<String>,
     /// The name of the person whose jobs these are, if the jobs have an owner and the project is named.
     pub user: Option<String>,
@@ -66,7 +70,7 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Names the holder, for people to read.
+    /// Returns who is using the resources, as in `alice in ocean`, `project ocean` or `others`.
     pub fn name(&self) -> String {
         match (&self.user, &self.project) {
             (Some(user), Some(project)) => format!("{user} in {project}"),
@@ -75,7 +79,7 @@ impl Holder {
         }
     }
 
-    /// Lists what is held, such as `8 CPUs and 1 GPU`.
+    /// Lists the resources in use, such as `8 CPUs and 1 GPU`.
     pub fn resources(&self) -> String {
         let gpu_permille = (self.gpus * 1000.0).round() as u32;
         let resources = Resources { cpus: self.cpus, memory_bytes: self.memory_bytes, gpu_permille, disk_bytes: 0 };
@@ -101,7 +105,7 @@ pub struct AgentVerdict {
     pub verdict: Verdict,
     /// The first requirement that the agent does not meet.
     pub excluded_by: Option<String>,
-    /// Deadline of the agent's oldest lease or, for an offline agent, the end of its grace period.
+    /// When the agent's oldest lease expires. For an offline agent, when its grace period for reconnecting ends.
     pub until: Option<String>,
     /// One of the agent's leases.
     pub lease: Option<String>,
@@ -119,7 +123,7 @@ impl PoolVerdict {
     /// Says in one line what the pool is doing for the shard.
     pub fn status(&self) -> String {
         match &self.excluded_by {
-            _ if self.pool.state == PoolState::Stopped => format!("stopped; {} ran it last", self.pool.runner),
+            _ if self.pool.state == PoolState::Stopped => format!("stopped; it was last run by {}", self.pool.runner),
             Some(condition) => format!("does not meet the condition `{condition}`"),
             None => self.pool.status(),
         }
@@ -133,8 +137,9 @@ pub struct Cost {
     pub charged: Option<String>,
     /// The price of the stages planned so far, including the verification that the client requested.
     pub planned: String,
-    /// What the total cannot exceed. For an active job with several stages, this is its `limits.max_credits`, or null
-    /// if it has none: each stage is planned and priced from the results of the one before.
+    /// The most that the job or shard can cost in total. For an active job with several stages, this is its
+    /// `limits.max_credits`, or null if it has none, because each stage is planned and priced only from the results of
+    /// the one before.
     pub max: Option<String>,
     /// Whether the cost depends on the running time, as for tasks. While such a job is active, `planned` is what it
     /// has spent and reserved, and `max` is its `limits.max_credits`. For a task, both are the most that an attempt costs.

@@ -27,7 +27,8 @@ const MEDIA_TYPES: [(&str, &str); 13] = [
     ("txt", "text/plain"),
     ("webm", "video/webm"),
 ];
-/// A longer suffix is not treated as an extension.
+/// Maximum length of a file name's extension. If the part from the last dot on is longer, the name counts as having no
+/// extension.
 const EXTENSION_BYTES_MAX: usize = 16;
 /// The characters that are escaped in a `filename*` parameter (RFC 8187).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
@@ -39,7 +40,7 @@ pub struct InputFile {
     #[schema(example = "members.0")]
     pub field: String,
     pub digest: String,
-    /// `null` if the file has been deleted.
+    /// The file's size. Null if the file has been deleted.
     pub bytes: Option<u64>,
     /// The file's name when the job was submitted; `null` if it was uploaded without one.
     #[schema(example = "sst_1998.nc")]
@@ -64,7 +65,7 @@ pub fn output_name(report: &Report, output: &OutputFile, inputs: &[InputFile]) -
     sanitize(&format!("{stem}.{}", output.extension)).unwrap_or_else(|| "output".into())
 }
 
-/// Returns the stem, and the extension with its dot.
+/// Splits a file name into its stem and its extension, including the dot. The extension is empty if there is none.
 fn split_extension(name: &str) -> (&str, &str) {
     let dot = name.rfind('.').filter(|dot| *dot > 0 && name.len() - dot <= EXTENSION_BYTES_MAX);
     name.split_at(dot.unwrap_or(name.len()))
@@ -107,8 +108,9 @@ fn is_windows_device(name: &str) -> bool {
 
 /// Returns the media type to store with a file: the declared `Content-Type` or, failing that, that of its extension.
 pub fn media_type(declared: Option<&str>, name: Option<&str>) -> Option<String> {
-    // The first two are defaults of HTTP clients, which say nothing about the file. The others are scripts and style
-    // sheets: blobs have the dashboard's origin, so its content security policy would trust them.
+    // Declared types that are ignored. The first two are defaults of HTTP clients, which say nothing about the file.
+    // The others are scripts and style sheets: blobs are served from the dashboard's origin, so its content security
+    // policy would trust them.
     const IGNORED: [&str; 7] =
         [OCTET_STREAM, "x-www-form-urlencoded", "javascript", "ecmascript", "jscript", "livescript", "text/css"];
     if let Some(declared) = declared {

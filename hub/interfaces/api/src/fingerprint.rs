@@ -6,7 +6,8 @@ use serde_json::Value;
 /// Maximum length of an `Idempotency-Key`.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
-/// Serializes with sorted keys and no whitespace. Defaults are not filled in, because a retry repeats what was sent.
+/// Serializes a request body with sorted keys and no whitespace, so that equal bodies get the same fingerprint.
+/// Defaults are not filled in, because a retry repeats what was sent.
 fn canonical(body: &Value) -> String {
     let mut body = body.clone();
     body.sort_all_objects();
@@ -22,7 +23,8 @@ pub fn request(method: &str, path: &str, project: &str, body: &Value) -> Digest 
     Digest(*hasher.finalize().as_bytes())
 }
 
-/// Returns the digest under which the log stores a user's `Idempotency-Key`. Two users may pick the same key.
+/// Returns the digest under which the log stores an `Idempotency-Key`. It includes the user's ID, so that two users who
+/// pick the same key do not collide.
 ///
 /// # Errors
 /// If the key is empty, longer than [`IDEMPOTENCY_KEY_BYTES_MAX`] or not visible ASCII.

@@ -14,7 +14,8 @@ use std::fmt;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
-/// The optional label with the number of jobs that a sweep has once it is completely submitted.
+/// The label on a sweep's jobs that says how many jobs the whole sweep has. It reveals a sweep that was only partly
+/// submitted.
 pub const SIZE_LABEL: &str = "sweep.size";
 /// The prefix of the labels that hold the varied parameters, as in `each.strike=95`.
 pub const PARAMETER_PREFIX: &str = "each.";
@@ -25,7 +26,8 @@ pub const JOBS_MAX: usize = 10 * SIZE_MAX;
 
 /// The ID of a group within its project, such as `g7-4b1d90aa41`: its owner, and a hash of its name.
 ///
-/// The owner is not hashed, so no choice of name leads to the ID of a colleague's group.
+/// The owner's ID appears in full, and is not part of the hash. So even a hash collision cannot give a user's group the
+/// ID of a colleague's group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct GroupId {
     pub owner: UserId,
@@ -68,7 +70,8 @@ pub struct Membership {
     #[schema(example = "g7-4b1d90aa41")]
     pub id: String,
     pub name: String,
-    /// Present only in a list with `collapse`, where the job stands for its whole group.
+    /// The totals of the whole group. Present only in a job list that was requested with `collapse`, where one job
+    /// represents each group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub summary: Option<GroupSummary>,
 }
@@ -94,7 +97,9 @@ pub struct GroupSummary {
 }
 
 impl GroupSummary {
-    /// Returns the state of the group's busiest job or, once all have finished, of the least successful one.
+    /// Returns one state to display for the whole group. While any job is active, that is an active state, preferably
+    /// `running`. After that, it is `failed` if any job failed, else `cancelled` if any was cancelled, else
+    /// `succeeded`.
     pub fn state(&self) -> JobState {
         use JobState::*;
         let mut states = [Running, Verifying, Reducing, Queued, Planning, Paused, Failed, Cancelled].into_iter();
@@ -157,15 +162,15 @@ pub struct Group {
     /// Total cost so far, including that of jobs that have been retried.
     #[schema(example = "1.400000")]
     pub credits_spent: String,
-    /// Whether the project is unlimited, so that clients show no credits.
+    /// Whether the project has unlimited credits, in which case clients do not show costs.
     pub unlimited: bool,
     /// The names of the varied parameters, in alphabetical order.
     #[schema(example = json!(["strike"]))]
     pub parameters: Vec<String>,
-    /// The names of the numeric results that any row has, starting with the headline figure.
+    /// The names of the numeric results that any row has, starting with the main result.
     #[schema(example = json!(["mean", "stderr"]))]
     pub results: Vec<String>,
-    /// In order of submission. A retry takes the place of the job that it repeats.
+    /// One row per job, in order of submission. A retry takes the place of the job that it repeats.
     pub rows: Vec<GroupRow>,
     /// Index of the last event that this data reflects.
     pub as_of_index: u64,
@@ -198,12 +203,13 @@ pub struct GroupRow {
     pub credits_spent: String,
     /// Time from submission to the end of the job. Null while it is active.
     pub elapsed_ms: Option<u64>,
-    /// The earlier jobs of this row, which were retried, oldest first.
+    /// The IDs of the earlier jobs that this job is a retry of, oldest first.
     pub replaces: Vec<String>,
 }
 
 impl GroupRow {
-    /// Returns whether the job failed, was cancelled or has been recalled.
+    /// Returns whether a retry makes sense: the job failed or was cancelled, or its result relies on an agent that was
+    /// later proven wrong.
     pub fn can_be_retried(&self) -> bool {
         self.recalled || matches!(self.state, JobState::Failed | JobState::Cancelled)
     }

@@ -1,4 +1,4 @@
-//! All that is needed to run one task somewhere else.
+//! A full description of what one task runs, with which it can be reproduced on another machine.
 
 use crate::resources::Resources;
 use crate::tree::FileEntry;
@@ -10,13 +10,13 @@ use utoipa::ToSchema;
 /// What one task runs. A Python call is described as a command that makes the call and prints its value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct TaskInvocation {
-    /// The job that defines the task. For a task that a retry has kept, that is the original.
+    /// The ID of the job that defines the task. If a retry has reused the task's result, this is the original job.
     pub job: String,
     pub task: u32,
     /// The command, with its placeholders substituted.
     pub argv: Vec<String>,
-    /// The job's variables, and the task's number, seed and parameters. The values of the job's variables are `<hidden>`
-    /// unless the caller has submitted the task.
+    /// The task's environment variables: those that the job sets, and those with the task's number, seed and
+    /// parameters. The values of the job's variables are `<hidden>` unless the caller has submitted the task.
     pub env: BTreeMap<String, String>,
     /// The spec of a command job that has only this task. It names the outputs, software, secrets and volumes.
     #[schema(value_type = Object)]
@@ -28,7 +28,7 @@ pub struct TaskInvocation {
     pub inputs: Vec<TaskInputFile>,
     /// The text of further input files, by path.
     pub inline_inputs: BTreeMap<String, String>,
-    /// The files that were not sent, which the task can list but not read.
+    /// Files that were left out of the upload. The task sees them in directory listings, but cannot read them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placeholders: Vec<FileEntry>,
 }
@@ -38,7 +38,7 @@ pub struct TaskInvocation {
 pub struct TaskInputFile {
     #[serde(flatten)]
     pub entry: FileEntry,
-    /// Whether the job's other tasks have it too.
+    /// Whether all tasks of the job get this file, rather than only this task.
     pub shared: bool,
     pub writable: bool,
 }

@@ -31,7 +31,7 @@ pub struct WaitingReason {
 /// The number of a job's tasks in each state or, for a built-in kind, that of its shards.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
-    /// Covers the stages planned so far, so it is 0 until the job has been planned.
+    /// The number of tasks or shards in the stages planned so far. It is 0 until the job has been planned.
     pub total: u64,
     pub queued: u64,
     pub running: u64,
@@ -45,25 +45,28 @@ pub struct Progress {
     pub reused: u64,
     /// Failed attempts, including those that were retried.
     pub failed_attempts: u64,
-    /// All stages weigh equally, including those not planned yet, and running shards count as far as they have got.
-    /// Decreases only if an attempt is lost or results are recalled, and reaches 100 only when the job succeeds or
-    /// all of its tasks have finished.
+    /// The job's overall progress, from 0 to 100. All stages weigh equally, including those not planned yet, and
+    /// running shards count by how far they have got. It decreases only if an attempt is lost, or if results are
+    /// discarded because their agent was proven wrong. It reaches 100 only when the job succeeds or all of its tasks
+    /// have finished.
     pub percent: u64,
     /// Estimated time until every shard has a result. Absent while the throughput or the number of shards is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_ms: Option<u64>,
-    /// Absent unless tasks are downloading large inputs from the hub's nodes.
+    /// The progress of sending large input files to the agents. Absent unless tasks are downloading such files from the
+    /// hub's nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fetching: Option<Fetching>,
 }
 
-/// The downloads of a job's inputs of 8 MiB or more. They take turns when the hub's link is the limit.
+/// The progress of agents that are downloading a job's input files of 8 MiB or more. If the hub's network bandwidth is
+/// the bottleneck, the agents take turns.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Fetching {
     pub agents: u64,
     /// The number of `agents` that are waiting for their turn.
     pub waiting_agents: u64,
-    /// What has been sent to all agents since the downloads began.
+    /// The bytes that have been sent to all agents since the downloads began.
     pub bytes: u64,
     pub bytes_per_s: u64,
 }
@@ -98,7 +101,7 @@ pub struct JobCredits {
     pub escrow: String,
     #[schema(example = "1.400000")]
     pub spent: String,
-    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    /// Whether the project has unlimited credits, in which case clients do not show costs. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
 }
@@ -126,8 +129,9 @@ pub struct JobResult {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 10.450583572185565)]
     pub value: Option<f64>,
-    /// Standard error of `value`. For a bootstrap, it is that of the statistic, and not of the simulation. A value at
-    /// risk has a confidence interval instead, which is in the result document.
+    /// Standard error of `value`. For a bootstrap job, it is the estimated standard error of the statistic, and not the
+    /// Monte Carlo error of the simulation. A value at risk has a confidence interval instead, which is in the result
+    /// document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = 0.0013127)]
     pub standard_error: Option<f64>,
@@ -144,15 +148,17 @@ pub struct JobResult {
     pub providers: Option<u32>,
     /// Spot checks that were skipped because no eligible agent completed them.
     pub skipped_checks: u64,
-    /// Whether the result depends on a shard that only one provider computed, because no anchor or second provider was
-    /// available to confirm it.
+    /// Whether the result depends on a shard that only one provider computed, because neither a second provider nor an
+    /// anchor (an agent that the operator trusts) was available to confirm it.
     pub unconfirmed: bool,
-    /// Present if the job has a `recall`. It is the log index of the latest verdict behind that.
+    /// The log index of the latest event that found an agent wrong on whose work this result depends. Present only if
+    /// the job has a `recall`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recalled_index: Option<u64>,
 }
 
-/// Why a job's results should be computed again.
+/// A notice that a job's results should be computed again, because they depend on an agent that was later found to be
+/// wrong.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Recall {
     #[schema(example = "its inputs come from the recalled job j1790")]
@@ -175,7 +181,7 @@ pub struct Job {
     #[schema(example = "j1842")]
     pub id: String,
     pub project: String,
-    /// Absent in the response to a submission.
+    /// The name of the job's project. Absent in the response to a submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project_name: Option<String>,
     /// The name of the user who submitted the job. Absent in the response to a submission.
@@ -187,7 +193,7 @@ pub struct Job {
     pub owner_id: Option<String>,
     pub kind: String,
     pub name: Option<String>,
-    /// Absent if the job belongs to no group.
+    /// The group, such as a sweep, that the job belongs to. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Membership>,
     #[schema(value_type = schema::JobState)]
@@ -200,21 +206,24 @@ pub struct Job {
     /// to a submission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// Only for a recheck from release 0.2 or earlier: the ID of the job of whose tasks it ran a sample.
+    /// If this job is a recheck, which ran a sample of another job's tasks again to verify them: the ID of that other
+    /// job. Only releases up to 0.2 created rechecks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recheck_of: Option<String>,
-    /// Absent unless the job is a retry whose tasks start from their checkpoints.
+    /// How many tasks resume from an earlier job's checkpoints. Absent unless the job is a retry whose tasks do so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumption>,
     pub progress: Progress,
-    /// Absent if there are none.
+    /// The task failures that are not final yet, because a rerun on another agent has to show whether the program or
+    /// the machine was at fault. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provisional_failures: Option<ProvisionalFailures>,
-    /// The first 32 agents that the job has ever set aside, because its tasks failed there and succeeded elsewhere.
-    /// `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
+    /// The first 32 agents that the job has ever stopped using for a while, because its tasks failed on them and
+    /// succeeded elsewhere. `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<NamedAgent>,
-    /// Absent unless the job has tasks, and asks for `verify`.
+    /// The state of the verification of the job's tasks. Absent unless the job has tasks and was submitted with
+    /// `verify`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verification: Option<TaskVerification>,
     /// Whether tasks can still be added. Absent if not.
@@ -223,7 +232,8 @@ pub struct Job {
     /// What each shard of the latest stage reserves on its agent. Absent until a stage has been planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard_resources: Option<Resources>,
-    /// What to reserve next time. Absent unless all tasks have run, and the request was far from what they used.
+    /// Suggestions for the CPUs, memory or time limit to request next time. Absent unless all tasks have run, and the
+    /// job's request was far from what they used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<Suggestion>,
     pub credits: JobCredits,
@@ -231,22 +241,23 @@ pub struct Job {
     pub plan_digest: Option<String>,
     pub result: Option<JobResult>,
     pub error: Option<JobError>,
-    /// Absent unless a verdict against an agent has recalled some of the job's results, or those that it builds on.
+    /// Why the job's results should be computed again. Absent unless they, or the results of a job that it builds on,
+    /// came from an agent that was later found to be wrong.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recall: Option<Recall>,
-    /// Wrong shard results that validation or a spot check caught in this job, and that were discarded. Absent until
-    /// the job finishes.
+    /// The number of this job's shard results that validation or a spot check found to be wrong, and that were
+    /// discarded. Absent until the job finishes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wrong_results: Option<u64>,
     /// Index of the event that created the job.
     pub created_index: u64,
     pub updated_index: u64,
-    /// Absent until the job finishes.
+    /// Index of the event that ended the job. Absent until the job finishes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_index: Option<u64>,
     pub created_at: String,
     pub updated_at: String,
-    /// Absent until the job finishes. `updated_at` can be later, for example after a payment is voided.
+    /// When the job ended. Absent until then. `updated_at` can be later, for example after a payment is voided.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<String>,
     pub priority: u8,
@@ -278,7 +289,8 @@ impl Job {
         Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
     }
 
-    /// Returns whether the job's results are checked. Those of tasks are only on request.
+    /// Returns whether the job's results are verified. Built-in kinds always count as verified, and command or Python
+    /// jobs only if they asked for `verify`.
     pub fn is_verifiable(&self) -> bool {
         !has_tasks(&self.kind) || self.verification.is_some()
     }
@@ -289,7 +301,8 @@ impl Job {
         objects.flat_map(Map::values_mut).for_each(forge_spec::fields::integer::quote_large);
     }
 
-    /// Returns the group that this job stands for in a collapsed list.
+    /// Returns the job's group and its totals, if this job represents that whole group in a list that was requested
+    /// with `collapse`.
     pub fn collapsed(&self) -> Option<(&Membership, &GroupSummary)> {
         let group = self.group.as_ref()?;
         Some((group, group.summary.as_ref()?))
@@ -369,11 +382,12 @@ pub struct JobFilterParams {
     /// A job ID, a label such as `team=ocean`, a spec value such as `european`, or part of a name, kind, label, owner,
     /// command or file name.
     pub search: Option<String>,
-    /// Part of the command line, or of the name of the Python function, in any case.
+    /// Part of the command line, or of the name of the Python function. Case-insensitive.
     pub command: Option<String>,
-    /// Part of the path of an input file or of a declared output, in any case.
+    /// Part of the path of an input file or of a declared output. Case-insensitive.
     pub file: Option<String>,
-    /// Only the jobs of this group: its ID, or its name among the groups of `owner`, by default your own.
+    /// Only the jobs of this group, given by its ID or its name. A name is looked up among the groups of `owner`, which
+    /// defaults to yourself.
     pub group: Option<String>,
     /// Only jobs whose label NAME has this value.
     #[param(rename = "label.NAME")]
@@ -382,7 +396,8 @@ pub struct JobFilterParams {
     pub key: Option<String>,
     /// Only the jobs of this user: a name, an ID or `self`.
     pub owner: Option<String>,
-    /// Filter on whether the job's results have been recalled.
+    /// Filter on whether the job's results have been recalled, because they depend on an agent that was later found to
+    /// be wrong.
     pub recalled: Option<bool>,
 }
 
@@ -404,7 +419,7 @@ pub struct JobSummary {
     /// Total cost of these jobs so far.
     #[schema(example = "1.400000")]
     pub credits_spent: String,
-    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    /// Whether the project has unlimited credits, in which case clients do not show costs. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
     /// Waiting jobs, keyed by reason.

@@ -4,7 +4,8 @@ use core::fmt;
 use forge_event::{Digest, KeyId};
 use subtle::ConstantTimeEq;
 
-/// The request header in which `forge dashboard` passes its key to the pages. The REST API ignores it.
+/// The request header in which the local proxy of `forge dashboard` passes the user's API key to the dashboard's pages.
+/// The REST API ignores it.
 pub const DASHBOARD_HEADER: &str = "forge-dashboard-key";
 /// Length of a key's random secret.
 pub const SECRET_BYTES: usize = 32;

@@ -53,9 +53,10 @@ pub struct Statement {
     pub account: String,
     pub opening: String,
     pub closing: String,
-    /// Oldest first.
+    /// The account's entries, oldest first.
     pub entries: Vec<LedgerEntry>,
-    /// Leads to the preceding part of the period, which closes with this opening balance. Absent on the last page.
+    /// The token for the next page, which has the entries before these. That page's closing balance is this page's
+    /// opening balance. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page_token: Option<String>,
     /// Index of the last event that this data reflects.
@@ -88,7 +89,7 @@ pub struct Payout {
     pub amount: String,
     pub state: PayoutState,
     pub requested_at: String,
-    /// Null while the payout is pending.
+    /// When the operator paid or declined the payout. Null while it is pending.
     pub settled_at: Option<String>,
     /// The operator's reference for the payment. Null unless the payout was paid.
     pub reference: Option<String>,

@@ -24,7 +24,7 @@ pub struct LiveUsage {
     pub cpu_ms: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub peak_memory_bytes: Option<u64>,
-    /// What this attempt reserves. The task is stopped if it exceeds that memory.
+    /// The resources that this attempt has reserved. The task is stopped if it uses more than the reserved memory.
     pub reserved: Resources,
 }
 
@@ -39,12 +39,13 @@ impl LiveUsage {
         }
     }
 
-    /// Formats the busy CPUs as `1.9 of 4 cpus`.
+    /// Formats the busy CPUs as `1.9 of 4 CPUs`.
     pub fn cpus(&self) -> Option<String> {
         Some(format!("{:.1} of {}", self.cpus?, counted(self.reserved.cpus.into(), "CPU")))
     }
 
-    /// Returns the peak of the memory if that was at least a tenth higher than it is now.
+    /// Returns the task's peak memory if it exceeds the current usage by more than a tenth, and is therefore worth
+    /// showing.
     pub fn earlier_peak_bytes(&self) -> Option<u64> {
         let used = self.memory_bytes?;
         self.peak_memory_bytes.filter(|peak| peak.saturating_sub(used) > used / 10)

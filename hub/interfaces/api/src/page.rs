@@ -26,7 +26,7 @@ pub struct PageParams {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
     pub data: Vec<T>,
-    /// Null on the last page.
+    /// Pass this as `page_token` to get the next page. Null on the last page.
     pub next_page_token: Option<String>,
     /// Log index of the state that the page reflects.
     pub as_of_index: u64,
@@ -34,7 +34,8 @@ pub struct Page<T> {
 
 const INVALID_TOKEN: &str = "invalid for this list; use the same filters as for the previous page, or omit the token";
 
-/// Returns the token for the page after `key` in the list described by `filters`.
+/// Returns the page token that continues a list after the item with the sort key `key`. The token is valid only with
+/// the same `filters`.
 pub fn token(filters: &str, key: u64) -> String {
     let mut bytes = [0u8; 16];
     bytes[..8].copy_from_slice(&key.to_be_bytes());
@@ -42,7 +43,7 @@ pub fn token(filters: &str, key: u64) -> String {
     forge_event::digest::hex(&bytes)
 }
 
-/// Recovers the key from a [`token`].
+/// Decodes a page [`token`], and returns the sort key of the item after which the list continues.
 ///
 /// # Errors
 /// If the token was altered or belongs to another list. Tokens grant no access: every page is filtered by the caller's

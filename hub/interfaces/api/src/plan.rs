@@ -31,7 +31,8 @@ named! {
         Measured = "measured",
         /// The job kind's cost model alone.
         Model = "model",
-        /// The job's time limit, which is only an upper bound. The hub cannot estimate a task.
+        /// The job's time limit, which is only an upper bound. The hub cannot estimate how long a client's own program
+        /// takes.
         TimeLimit = "time_limit",
         ..
     }
@@ -56,7 +57,8 @@ pub struct Replication {
 /// The price of a task, which is charged for the time that it runs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MeteredPrice {
-    /// Credits per second, for all of the task's CPUs and GPUs, and for the expected share of copies that verify it.
+    /// Credits per second, for all of the task's CPUs and GPUs. It includes the expected cost of running some tasks a
+    /// second time for verification.
     pub per_second: String,
     /// The price of an attempt that reaches the time limit, and uses up its grace period.
     pub per_attempt_max: String,
@@ -65,15 +67,15 @@ pub struct MeteredPrice {
 /// Range of the estimated cost.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlannedCredits {
-    /// The price of the first stage's results, or 0 if it is metered.
+    /// The lowest possible cost: the price of the first stage's results, or 0 if the job is charged by running time.
     pub low: String,
-    /// The price including the verification that the job requests. For a job that is metered or has several stages, this
-    /// is its `limits.max_credits`, or null if it has none.
+    /// The highest possible cost, including the verification that the job requests. For a job that is charged by
+    /// running time or has several stages, this is its `limits.max_credits`, or null if it has none.
     pub high: Option<String>,
-    /// Present if the cost depends on the running time.
+    /// The price per second and per attempt. Present only if the cost depends on the running time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metered: Option<MeteredPrice>,
-    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    /// Whether the project has unlimited credits, in which case clients do not show costs. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
 }
@@ -121,7 +123,8 @@ pub struct Plan {
     pub shards: PlannedShards,
     pub replication: Replication,
     pub credits: PlannedCredits,
-    /// Time from submission to result on an otherwise idle cluster; null if no agent matches or the job is metered.
+    /// Time from submission to result on an otherwise idle cluster. Null if no agent matches, or if the job runs the
+    /// client's own program, whose running time is unknown.
     pub eta: Option<DurationEstimate>,
     pub capacity: Capacity,
     /// Up to 100 agents that cannot run the job, each with the reason.

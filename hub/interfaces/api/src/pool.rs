@@ -1,4 +1,5 @@
-//! Pools: what a pool's loop reports, what the hub tells it to do, and what users see.
+//! Pools, which start machines on demand: what `forge pool run` reports to the hub, what the hub tells it to do, and
+//! what users see.
 
 use crate::agent::AllowedCommands;
 use crate::fields::formats::{self, id, line, valid};
@@ -43,7 +44,8 @@ fn allowed_commands() -> Type {
 }
 
 request! {
-    /// What is known of a pool's machines before they start. The hub learns the rest from their agents.
+    /// What a pool's machines will offer, as far as that is known before they start. The hub learns the rest from their
+    /// agents.
     pub struct PoolOffer {
         /// CPUs per machine.
         cpus: Option<u32> = optional(Type::Integer(1..=CPUS_MAX.into())),
@@ -55,9 +57,9 @@ request! {
         region: Option<String> = optional(line("eu-west")),
         /// The kinds of job that the agents accept. An empty list means all kinds.
         kinds: Vec<String> = with_default(words("command"), json!([])),
-        /// Whose commands the agents run.
+        /// The projects whose commands the agents run, and what those commands may access.
         commands: AllowedCommands = required(allowed_commands()),
-        /// How long a machine lasts.
+        /// How long each machine may run before it is ended, such as a batch job's time limit.
         time_limit_ms: Option<u64> = optional(Type::Integer(1..=INTEGER_MAX)),
         /// How long an agent waits for work before it leaves.
         idle_timeout_ms: u64 = required(Type::Integer(0..=INTEGER_MAX)),
@@ -65,7 +67,8 @@ request! {
 }
 
 request! {
-    /// A machine that an engine has, or has failed to start.
+    /// One of a pool's machines, as listed by the pool's engine (the system that starts machines, such as Slurm), or a
+    /// machine that failed to start.
     pub struct ListedMachine {
         /// The name that the hub gave the machine. Machines with other names are ignored.
         name: String = required(Type::String),
@@ -83,28 +86,33 @@ request! {
         provider: String = required(id::<ProviderId>("a provider ID", "v12")),
         /// The pool's name, which is unique within its provider.
         name: String = required(pool_name()),
-        /// Who runs the pool, and where. Any other runner is refused until this one has stopped or is offline.
+        /// The user and host that run the pool. Reports for this pool from any other runner are refused until this one
+        /// has stopped or gone offline.
         runner: String = required(line("ada@login1")),
-        /// The engine's name, for display.
+        /// The name of the system that starts the pool's machines, for display.
         engine: String = required(line("slurm")),
-        /// Any text that changes with the settings that are not reported, such as the partition.
+        /// Any text that changes whenever a setting changes that is not otherwise in this report, such as the Slurm
+        /// partition. A hash of those settings will do.
         fingerprint: String = required(line("9f2c41d7")),
         /// The limit on pending and running machines together. 0 stops the pool.
         max: u32 = required(Type::Integer(0..=PoolPolled::MACHINES_MAX.into())),
-        /// The number of hosts, if the pool has a fixed list. If one does not suit the work, the next is tried at once.
+        /// The number of hosts, if the pool has a fixed list of them. If one host turns out not to suit the waiting
+        /// work, the hub then tries the next at once.
         host_count: Option<u32> = optional(Type::Integer(1..=PoolPolled::MACHINES_MAX.into())),
         /// What the machines offer.
         offer: PoolOffer = required(Type::Object(PoolOffer::fields())),
-        /// All of the pool's unfinished machines. Without it nothing starts, and if there is no `error` either, an
-        /// existing pool is left as it is.
+        /// All of the pool's machines that have not ended. If this is omitted, the hub starts no machines. If `error`
+        /// is omitted too, the report does not change an existing pool.
         machines: Option<Vec<ListedMachine>> = optional(list(Type::Object(ListedMachine::fields()), 0..=PoolPolled::MACHINES_MAX as usize)),
-        /// An error of the engine that concerns no single machine. The first 1,000 bytes are kept.
+        /// An error from the system that starts the machines, if it concerns no single machine. The first 1,000 bytes
+        /// are kept.
         error: Option<String> = optional(Type::String),
     }
 }
 
 impl PoolReport {
-    /// Returns the start of the names of the pool's machines, which differs between clusters that share an engine.
+    /// Returns the prefix for the names of the pool's machines. It depends on the cluster, so that two clusters can
+    /// share a batch system without confusing their machines.
     pub fn tag(&self, cluster: Digest) -> String {
         let hash = Digest::of(format!("{cluster} {} {}", self.provider, self.name).as_bytes());
         format!("forge-{}", digest::hex(&hash.0[..4]))
@@ -115,7 +123,8 @@ impl PoolReport {
         (self.offer.idle_timeout_ms / POLLS_PER_IDLE_TIMEOUT).clamp(POLL_INTERVAL_MS_MIN, POLL_INTERVAL_MS_MAX)
     }
 
-    /// Converts a validated report to its event, which has no tokens yet.
+    /// Converts a validated report to a `PoolPolled` event. `tag` is the prefix of the pool's machine names. The
+    /// event's `token_digests` are left empty, for the caller to fill in.
     pub fn to_event(&self, tag: &str, is_pending: impl Fn(EventIndex) -> bool) -> PoolPolled {
         // The pool's machines are named `TAG-ID`.
         let id_in = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse().ok().map(EventIndex);
@@ -190,7 +199,7 @@ fn one_line(message: &str) -> Option<String> {
 /// The hub's response to a pool's poll: which machines to start and to cancel.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PoolOrders {
-    /// The start of the names of the pool's machines. It never changes.
+    /// The prefix of the names of the pool's machines. It never changes.
     #[schema(example = "forge-9f2c41d7")]
     pub tag: String,
     pub start: Vec<MachineStart>,
@@ -213,13 +222,13 @@ pub struct MachineStart {
 /// A source of machines that start when there is work.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Pool {
-    /// Log index of the pool's first poll.
+    /// The pool's ID, which is the log index of its first poll.
     pub id: String,
     pub name: String,
     pub provider: String,
     pub provider_name: String,
     pub engine: String,
-    /// Who runs the pool, and where.
+    /// The user and host that run the pool, such as `ada@login1`.
     pub runner: String,
     #[schema(value_type = schema::PoolState)]
     pub state: PoolState,
@@ -229,29 +238,31 @@ pub struct Pool {
     pub pending: u32,
     /// Number of machines whose agents are connected.
     pub running: u32,
-    /// The engine's reason why a machine is pending.
+    /// Why a machine is still pending, according to the system that starts the machines, such as Slurm.
     pub note: Option<String>,
-    /// The engine's error. An error from starting a machine is kept until a later machine has connected.
+    /// The latest error from the system that starts the machines. An error from starting a machine is kept until a
+    /// later machine has connected.
     pub error: Option<String>,
     /// When the pool may start machines again, if it is backing off.
     pub retry_at: Option<String>,
 }
 
 impl Pool {
-    /// Describes the pool's machines and its trouble in one line.
+    /// Describes the pool in one line: its state, its numbers of machines, and any problem.
     pub fn status(&self) -> String {
         let Pool { state, running, pending, max, .. } = self;
         let detail = self.detail().map(|detail| format!("; {detail}")).unwrap_or_default();
         format!("{state}, {running} running and {pending} pending of at most {max}{detail}")
     }
 
-    /// Says what holds the pool up, if anything does.
+    /// Returns why the pool is not starting machines, or why they are still pending. Returns `None` if there is no such
+    /// reason.
     pub fn detail(&self) -> Option<String> {
         let mut parts = Vec::new();
         if let Some(error) = &self.error {
             parts.push(error.clone());
         } else if self.retry_at.is_some() {
-            parts.push("a machine got no work".into());
+            parts.push("a machine was started but got no work".into());
         }
         if let Some(note) = &self.note {
             parts.push(format!("pending: {note}"));

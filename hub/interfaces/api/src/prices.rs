@@ -13,9 +13,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-/// The micro-credits that a CPU-hour may cost. Nothing is free, because fair share is measured in credits.
+/// The allowed prices of a CPU-hour, in micro-credits. A price cannot be zero, because the scheduler measures each
+/// project's fair share in credits.
 const PRICES: RangeInclusive<u128> = 1_000_000..=9_999_999_000;
-/// A price is a multiple of this many micro-credits, which divides an hour's seconds and keeps its rate small.
+/// A common factor of every price, in micro-credits, and of the 3,600 seconds in an hour. Both are divided by it, so
+/// that the fraction for the price per second has small terms.
 const STEP: u64 = 200;
 const HOUR_SECONDS: u64 = 3600;
 
@@ -29,11 +31,12 @@ pub struct Prices {
     /// The percentage of each charge that the agent's provider earns.
     #[schema(example = 90)]
     pub provider_percent: u64,
-    /// What an agent earns today becomes payable this many days later. Null from a hub of release 0.3.
+    /// The number of days for which an agent's earnings are held before they become payable. Null if the hub runs
+    /// release 0.3.
     #[serde(default)]
     #[schema(example = 3)]
     pub holding_days: Option<u32>,
-    /// A task pays as much for one GPU as for this many CPUs.
+    /// The price of a GPU, as a multiple of the price of a CPU.
     #[serde(default)]
     #[schema(example = 8)]
     pub gpu_weight: u16,
@@ -49,7 +52,8 @@ pub struct KindPrice {
 }
 
 impl Prices {
-    /// Describes a price table, including the kinds that it does not list.
+    /// Converts the stored price table to the API's response, with a price for every job kind, including the kinds that
+    /// have no entry of their own in the table.
     pub fn of(table: &PricesChanged, holding_days: u32, adapters: &dyn Adapters) -> Prices {
         let kinds = rates(table, adapters).into_iter().map(|(kind, rate)| KindPrice {
             kind,
@@ -86,12 +90,13 @@ request! {
         credits_per_cpu_hour: Option<String> = optional(price()),
         /// The kinds that get this price. By default, all do.
         kinds: Option<Vec<String>> = optional(list(fields::formats::line("command"), 1..=WORDS_MAX)),
-        /// Makes a task pay as much for one GPU as for this many CPUs.
+        /// The new price of a GPU, as a multiple of the price of a CPU.
         gpu_weight: Option<u16> = optional(Type::Integer(0..=1000)),
     }
 }
 
-/// Returns the table that a [`PricesRequest`] turns the `current` one into, or `None` if it changes nothing.
+/// Applies the [`PricesRequest`] in `body` to the `current` price table, and returns the new table. Returns `None` if
+/// the request changes nothing.
 ///
 /// # Errors
 /// One fault per invalid field.

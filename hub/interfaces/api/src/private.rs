@@ -4,7 +4,8 @@
 
 use std::path::Path;
 
-/// The entries that mark their folder as an environment or a cache, which travels in neither direction.
+/// Names that mark the folder that contains them as a virtual environment or a cache. Such a folder is neither uploaded
+/// with a job's inputs, nor returned with its outputs.
 pub const GENERATED_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 /// The folders of version control systems. In a submodule or a worktree, `.git` is a file.
 const VERSION_CONTROL: [&str; 5] = [".bzr", ".git", ".hg", ".jj", ".svn"];
@@ -41,18 +42,19 @@ pub const CREDENTIALS: [&str; 27] = [
     ".local/share/forge/hub/",
 ];
 
-/// The extensions, and the words between `-`, `_` and `.`, with which a name suggests a secret.
+/// File extensions that suggest that a file holds a secret. `SECRET_WORDS` has the words in a file name that do so.
 const SECRET_EXTENSIONS: [&str; 11] =
     ["env", "jks", "kdbx", "key", "keytab", "p12", "pem", "pfx", "ppk", "tfstate", "tfvars"];
 const SECRET_WORDS: [&str; 8] =
     ["accesskey", "apikey", "credential", "kagglejson", "kubeconfig", "password", "rootkey", "secret"];
-/// The file that lists what a folder leaves out.
+/// The name of the file in which a user lists the paths of a folder that are not to be uploaded.
 pub const IGNORE_FILE: &str = ".forgeignore";
 
 /// The files by which the data directory of a node, and that of an agent, is recognised.
 const DATA_DIRECTORIES: [[&str; 2]; 2] = [["node.key", "node.toml"], ["agent.key", "agent.toml"]];
 
-/// Returns whether some file system would take a name for that of a version-control folder.
+/// Returns whether `name` refers to a version-control folder such as `.git` on any file system, including those that
+/// ignore case or certain characters.
 ///
 /// Source: `is_ntfs_dotgit` and `is_hfs_dotgit` in Git, which answer CVE-2014-9390.
 ///

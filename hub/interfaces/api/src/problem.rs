@@ -119,7 +119,8 @@ impl Problem {
         self
     }
 
-    /// Sets the fixes to rows of the [table of remedies](crate::remedy).
+    /// Replaces the problem's suggestions with these [remedies](crate::remedy), each of which has wording for every
+    /// client.
     pub fn with_remedies(self, remedies: impl IntoIterator<Item: Into<Suggestion>>) -> Problem {
         Problem { suggestions: remedies.into_iter().map(Into::into).collect(), ..self }
     }
@@ -129,7 +130,7 @@ impl Problem {
         self.suggestions.iter().map(Suggestion::for_cli).collect()
     }
 
-    /// Adds an extension member.
+    /// Adds an extra field to the error response, such as `first_index`. RFC 9457 calls this an extension member.
     pub fn with(mut self, name: &str, value: impl Into<Value>) -> Problem {
         self.more.insert(name.into(), value.into());
         self
@@ -187,7 +188,8 @@ impl Problem {
     }
 }
 
-/// Returns the code that calls for the same handling as a problem whose own code is from a later release.
+/// Picks a fallback for an error code that this build does not know, because it is from a later release. The fallback
+/// is a known code with the same handling, judging by the response's status, `retryable` and `outcome`.
 fn general_code(body: &Value, status: u16) -> Option<Code> {
     let is_retryable = body.get("retryable")?.as_bool()?;
     let may_be_applied = body.get("outcome")?.as_str()? != "not_applied";

@@ -12,7 +12,7 @@ pub use forge_event::Scope;
 /// Memory used by the accumulators (partial results) of a project's active jobs, on every node and in every snapshot.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AccumulatorMemory {
-    /// Measured on the node that served the request.
+    /// The memory that is currently in use, as measured on the node that served the request.
     pub used_bytes: u64,
     /// Worst-case usage of the active jobs. A job that would exceed the budget is rejected with 429, or waits if it sets
     /// `allow_wait`.
@@ -23,15 +23,15 @@ pub struct AccumulatorMemory {
 /// The effective limits of a project. Null means unlimited.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Limits {
-    /// Credits reserved for active jobs.
+    /// Maximum credits that can be reserved for active jobs at one time.
     pub credits: Option<String>,
-    /// Running shards.
+    /// Maximum number of shards that run at one time.
     pub shards: Option<u64>,
     pub blob_bytes: u64,
     pub blob_count: u64,
-    /// Memory for the accumulators of active jobs.
+    /// Maximum memory for the partial results (accumulators) of active jobs.
     pub accumulator_bytes: u64,
-    /// Concurrent blob uploads per node.
+    /// Maximum number of concurrent blob uploads per node.
     pub uploads: u32,
     /// Credits that jobs can reserve per day (UTC). Unused reservations are returned.
     pub credits_per_day: Option<String>,
@@ -46,9 +46,9 @@ pub struct Used {
     pub blob_bytes: u64,
     pub blob_count: u64,
     pub accumulator_bytes: u64,
-    /// Since midnight UTC, or since the limit was first set. Null if there is no limit.
+    /// The credits reserved since midnight UTC, or since the daily limit was first set. Null if there is no such limit.
     pub credits_per_day: Option<String>,
-    /// During the current minute. Null if there is no limit.
+    /// The number of jobs submitted during the current minute. Null if there is no limit on that.
     pub submissions_per_minute: Option<u32>,
 }
 
@@ -62,13 +62,14 @@ pub struct Quota {
     /// The configured quota with defaults filled in.
     pub limits: Limits,
     pub used: Used,
-    /// Whether the project is unlimited, so that clients do not show credits. Absent if not.
+    /// Whether the project has unlimited credits, in which case clients do not show costs. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unlimited: bool,
 }
 
 impl Quota {
-    /// Returns an ETag that changes with the limits but not with usage. `set` is the event that set the limits.
+    /// Returns the ETag of a project's quota, which changes with the limits but not with usage. `set` is the index of
+    /// the event that last set the limits.
     pub fn etag(id: ProjectId, set: EventIndex) -> String {
         format!("\"{id}@{set}\"")
     }
@@ -118,9 +119,10 @@ pub struct Key {
     pub label: String,
     #[schema(value_type = Vec<schema::Scope>)]
     pub scopes: Vec<Scope>,
-    /// Null for a cluster key or a provider key.
+    /// The ID of the key's project. Null for a cluster key or a provider key.
     pub project: Option<String>,
-    /// Set for a provider key, which has no scopes.
+    /// The provider's ID, if this is a provider key. Such a key has no scopes, and manages only that provider's agents
+    /// and earnings.
     pub provider: Option<String>,
     pub project_name: Option<String>,
     pub provider_name: Option<String>,
@@ -131,7 +133,8 @@ pub struct Key {
     pub user_name: Option<String>,
     #[schema(value_type = Option<schema::UserRole>)]
     pub role: Option<UserRole>,
-    /// ID of the user who issued this key, or the one with which its own user created it. Null if a node did.
+    /// ID of the user who issued this key. If users create a key for themselves, it has the same issuer as the key that
+    /// they used. Null if a node issued it.
     pub issued_by: Option<String>,
     /// ID of the key that created this one. Revoking a key also revokes the open invitations that it created.
     pub created_with: Option<String>,
@@ -139,7 +142,8 @@ pub struct Key {
 }
 
 impl Key {
-    /// Returns what determines the permissions of an active key.
+    /// Returns the key's role and scopes, from which its permissions follow. It does not check that the key is still
+    /// active.
     pub fn credential(&self) -> Credential<'_> {
         self.role.map_or(Credential::Provider, |role| Credential::User(role, &self.scopes))
     }
@@ -150,7 +154,8 @@ impl Key {
 pub struct NewKey {
     #[schema(example = "k12")]
     pub id: String,
-    /// Returned only once: a replayed request omits it.
+    /// The secret API key. It is returned only once, on creation: a repeated request with the same idempotency key
+    /// omits it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     pub label: String,

@@ -33,9 +33,10 @@ pub struct Envelope {
 /// A signature by the key of the cluster's CA.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EnvelopeSignature {
-    /// The BLAKE3 hash of the key's `SubjectPublicKeyInfo`, in hex. It is only a hint.
+    /// The BLAKE3 hash of the signing key's `SubjectPublicKeyInfo`, in hex. It only helps to find the key, and proves
+    /// nothing.
     pub keyid: String,
-    /// In base64.
+    /// The signature, in base64.
     pub sig: String,
 }
 
@@ -44,7 +45,7 @@ pub struct EnvelopeSignature {
 pub enum OpenError {
     /// None of its signatures is valid.
     Signature,
-    /// It is genuine, but holds something other than a receipt that this build knows.
+    /// The signature is valid, but the envelope contains something other than a receipt that this build understands.
     Payload,
 }
 
@@ -86,19 +87,23 @@ impl Envelope {
     }
 }
 
-/// Returns DSSE's pre-authentication encoding. No certificate starts like this, so the CA's key can sign both.
+/// Returns the bytes that are signed for an envelope: DSSE's pre-authentication encoding. No certificate starts with
+/// these bytes, so it is safe for the CA's key to sign both receipts and certificates.
 fn message(payload_type: &str, payload: &[u8]) -> Vec<u8> {
     [format!("DSSEv1 {} {payload_type} {} ", payload_type.len(), payload.len()).as_bytes(), payload].concat()
 }
 
-/// The predicate of a receipt's statement.
+/// What a cluster states about a finished job or a provider's balance. It is the `predicate` of the signed in-toto
+/// statement.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Receipt {
     /// The cluster's ID.
     pub cluster: String,
-    /// The point in the log at which the facts hold. It commits the cluster to all earlier events.
+    /// The position and hash of the log at which the receipt's statements hold. The hash covers all earlier events, so
+    /// the cluster cannot change them later without contradicting the receipt.
     pub log: LogHead,
-    /// The last event that the issuing node had applied, and its time. A later recall is not mentioned.
+    /// The index of the last event that the issuing node had applied; `issued_at` is that event's time. If the job's
+    /// results are recalled after this event, the receipt does not say so.
     pub issued_index: u64,
     pub issued_at: String,
     #[serde(flatten)]
@@ -117,7 +122,7 @@ impl Receipt {
     }
 }
 
-/// The last event of a batch, and the hash of the log up to there.
+/// A position in the log: the index of the last event of a batch, and the hash of the whole log up to that event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogHead {
     pub index: u64,
@@ -137,17 +142,19 @@ pub enum About {
 pub struct JobReceipt {
     #[serde(flatten)]
     pub facts: JobFacts,
-    /// The files that were submitted. `None` if their list has been deleted.
+    /// The digest and number of the job's input files. `None` if the list of those files has been deleted.
     pub inputs: Option<Files>,
-    /// What `forge job result --save` writes to an empty folder.
+    /// The digest and number of the job's output files, as `forge job result --save` writes them to an empty folder.
     pub outputs: Files,
-    /// If tasks were added, the hash of each addition's `spec_patch` followed by a newline.
+    /// If tasks were added after the submission, a digest of those additions: the hash of their `spec_patch` fields,
+    /// each followed by a newline.
     pub additions: Option<Digest>,
     /// Why the results have been recalled, if they have.
     pub recall: Option<String>,
 }
 
-/// What the replicated state knows about a finished job, so that an auditor can confirm it. It never changes.
+/// The statements in a receipt that come from the hub's replicated state, so that an auditor can confirm them by
+/// replaying the log. They never change once the job has finished.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct JobFacts {
     pub id: String,
@@ -167,23 +174,24 @@ pub struct JobFacts {
     pub succeeded: Option<u64>,
     /// The number of tasks that were added after the submission. Each may have had its own command and inputs.
     pub added: u64,
-    /// The job from which tasks took their results or checkpoints. It may have had other inputs.
+    /// The ID of an earlier job whose results or checkpoints this job's tasks reused. That job may have had different
+    /// inputs.
     pub earlier_job: Option<String>,
     /// The level that verification achieved when the job ended: `standard`, `critical` or `none`.
     pub assurance: String,
     /// The credits charged by the time that the job ended.
     pub credits: String,
-    /// Which machines could compute and confirm the results. The receipts of release 0.3 do not say.
+    /// How independent the machines were that computed and confirmed the results. `None` in receipts from release 0.3.
     #[serde(default)]
     pub machines: Option<Machines>,
 }
 
-/// How much say the submitter and a single provider had in a job's results.
+/// How far the submitter, or a single provider, could have influenced the verification of a job's results.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Machines {
     /// The requirements by which the submitter has narrowed down the machines, as in `software=cuda-12`.
     pub chosen_by: Vec<String>,
-    /// Whether results could stand on the word of one provider, because the job had no second one.
+    /// Whether results could be accepted without confirmation by a second provider, because the job had only one.
     pub single_provider: bool,
 }
 
@@ -260,7 +268,7 @@ impl JobFacts {
     }
 }
 
-/// The fingerprint of a folder.
+/// A digest of the contents of a folder, and the number of files in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Files {
     /// Computed like a [tree's digest](forge_tasks::command::tree_digest), but without executable bits and empty

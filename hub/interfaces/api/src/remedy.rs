@@ -1,7 +1,8 @@
-//! The table of remedies: what to do about a job that has failed, is waiting or was rejected.
+//! Suggestions for what to do about a job that has failed, is waiting or was rejected.
 //!
-//! Each row has words that suit every reader and, where there is one, the same step as a CLI command and in Python. A
-//! client shows the words and its own column. What is specific to one kind's input comes from [`Adapter::advice`].
+//! Each suggestion has a text that suits every client and, where possible, the same step as a CLI command and as Python
+//! code. A client shows the text, followed by its own form of the step. Advice about the input of one job kind comes
+//! from [`Adapter::advice`].
 
 use crate::job::Job;
 use crate::readable::shell_word;
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use utoipa::ToSchema;
 
-/// A step that would help, in the terms of each client.
+/// A suggested step for fixing a problem: in words and, where possible, as a CLI command and as Python code.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Suggestion {
     /// What to do, without the syntax of any client.
@@ -27,10 +28,11 @@ pub struct Suggestion {
     pub command: Option<String>,
     /// The Python call or argument that makes the change, if there is one.
     pub python: Option<String>,
-    /// If the step is to retry the job: the limits to raise, which may be none.
+    /// If the step is to retry the job, the limits to raise for that retry. An empty list means to retry it unchanged,
+    /// and null that the step is not a retry.
     #[serde(default, deserialize_with = "known_limits")]
     pub retry: Option<Vec<RaisedLimit>>,
-    /// How many more agents would meet the requirements.
+    /// If the step is to relax a requirement, how many more agents could then run the job.
     pub additional_agents: Option<u64>,
 }
 
@@ -45,7 +47,8 @@ pub enum RaisedLimit {
     TimeLimitMs(u64),
 }
 
-/// Reads the limits of a retry. If one is from a later release, this client cannot offer the retry, only its text.
+/// Deserializes a suggestion's `retry` field. If it has a limit that this release does not know, the result is `None`,
+/// so the client shows the suggestion's text without offering the retry.
 fn known_limits<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<RaisedLimit>>, D::Error> {
     Ok(serde_json::from_value(serde_json::Value::deserialize(deserializer)?).ok())
 }
@@ -67,7 +70,8 @@ impl Suggestion {
         Suggestion { change: change.into(), ..Suggestion::default() }
     }
 
-    /// Returns the way to read the events that an earlier release wrote in another cluster format.
+    /// Returns the suggestion for reading events that an earlier `release` wrote in another format: open an export with
+    /// that release.
     pub fn serve_export(release: forge_event::Release) -> Suggestion {
         row!("export the log, and open the export with release {release}", "forge audit serve FILE")
     }
@@ -103,7 +107,8 @@ impl Suggestion {
 }
 
 impl RaisedLimit {
-    /// Returns twice the limit that a task with this `cause` has exceeded, if there is one and it can be raised.
+    /// Returns the raised limit for retrying a task that failed with `cause`: twice the memory, disk space or time
+    /// limit that it exceeded. Returns `None` if the cause is not such a limit, or if the limit cannot be raised.
     pub fn against(cause: Cause, job: &Job, spec: &Spec) -> Option<RaisedLimit> {
         let doubled = |value: u64| if value > 0 { Some(value.saturating_mul(2)) } else { None };
         let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
@@ -144,12 +149,12 @@ pub struct FailedJob<'a> {
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
 pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn Adapters) -> Vec<Suggestion> {
     if job.submitted.recheck.is_some() {
-        // It cannot be retried.
+        // A recheck job, which only releases up to 0.2 created, cannot be retried.
         return Vec::new();
     }
     let retry_with = |change, limits| {
         if job.has_added_tasks {
-            row!("{change}; tasks were added to this job, so that takes a new one")
+            row!("{change}; tasks were added to this job, so it cannot be retried: submit a new job")
         } else {
             Suggestion::retry(change, &id.to_string(), TaskScope::failed_only_if(job.has_succeeded_tasks), limits)
         }
@@ -176,7 +181,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
                     "hub.job('{dependency}').explain()"
                 ),
                 row!(
-                    "retry it, and run this job after the new one",
+                    "retry that job, and run this job after the retry",
                     "forge job retry {id} --after JOB{folder_suffix}",
                     "hub.job('{id}').retry(after=JOB)"
                 ),
@@ -185,7 +190,9 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
         Failure::Unconfirmed if forge_tasks::has_tasks(&job.submitted.kind) => of_cause(Cause::Unconfirmed),
         Failure::Unconfirmed | Failure::Effect(_, EffectFailure::WrongOutput(_)) => vec![
             row!("see what the agents reported", "forge logs {id}"),
-            retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
+            retry(
+                "connect an anchor (a trusted agent) that can run the job, so that it can settle disputes, then retry",
+            ),
         ],
         Failure::NotReproducible(_) => of_cause(Cause::Disputed),
         Failure::Internal(fault) => vec![
@@ -201,7 +208,7 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             }
             _ => vec![
                 row!("check the project's credits and quota", "forge project show {project}"),
-                retry("ask an operator for more, then retry"),
+                retry("ask an operator for more credits or a higher quota, then retry"),
             ],
         },
         Failure::ShardCrashed(shard) => {
@@ -219,7 +226,10 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             retry("fix the cause or raise the limit, then run the tasks that did not succeed"),
         ],
         Failure::TaskTooLarge(..) => {
-            vec![row!("ask for less in the task's row, or connect a larger agent"), Remedy::AllowWait.into()]
+            vec![
+                row!("ask for less CPU or memory in the task's parameters, or connect a larger agent"),
+                Remedy::AllowWait.into(),
+            ]
         }
         Failure::TasksNotStarted { .. } => vec![
             row!(
@@ -305,7 +315,8 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
             return vec![
                 row!("seed all random numbers, and keep times, host names and absolute paths out of the results"),
                 row!(
-                    "if the machines differ in CPUs or libraries, require software that only like machines declare",
+                    "if the machines differ in CPUs or libraries, require a software name that only identical machines \
+                     declare",
                     "--software NAME",
                     "hub.options(software=...)"
                 ),
@@ -320,14 +331,19 @@ pub fn of_cause(cause: Cause) -> Vec<Suggestion> {
     }]
 }
 
-/// Returns how to keep the files that match these patterns, which contain no quotes. A retry cannot change outputs.
+/// Returns the suggestion to submit a job again with these output `patterns`, which must contain no quotes. It has to
+/// be a new submission, because a retry cannot change a job's outputs.
 pub(crate) fn declare_outputs(patterns: &BTreeSet<String>, are_required: bool) -> Suggestion {
     let flag = if are_required { "--output " } else { "--set optional_outputs=" };
     let flags: String = patterns.iter().map(|pattern| format!(" {flag}{}", shell_word(pattern))).collect();
     let list = Vec::from_iter(patterns.iter().map(|pattern| format!("'{pattern}'"))).join(", ");
     let argument =
         if are_required { format!("outputs=[{list}]") } else { format!("set={{'optional_outputs': [{list}]}}") };
-    row!("to keep them, submit the job again with these files as outputs", "forge run{flags} …", "{argument}")
+    row!(
+        "to keep the discarded files, submit the job again with these files as outputs",
+        "forge run{flags} …",
+        "{argument}"
+    )
 }
 
 /// Returns how to keep the files that a task has written outside its folder.
@@ -337,14 +353,18 @@ pub(crate) fn write_into_folder() -> Suggestion {
 
 /// Returns what to do about a failure code, whatever the job's kind.
 pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
-    let grant =
-        || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
+    let grant = || {
+        row!(
+            "if the program is installed, the agent's owner can grant access to it",
+            "forge agent run --sandbox-read PATH"
+        )
+    };
     vec![match code {
         FailureCode::InputsTooLarge => row!("reserve more disk space", "--disk SIZE", "hub.options(disk=...)"),
         FailureCode::AgentDiskFull => row!("free disk space on the agents, or add one that has more, then retry"),
         FailureCode::AgentOutOfMemory => row!("have the agents offer no more memory than is free, then retry"),
         FailureCode::AgentOutOfFiles | FailureCode::AgentOutOfProcesses => {
-            row!("raise that limit on the agents' machines, then retry")
+            row!("raise the limit on open files or processes on the agents' machines, then retry")
         }
         FailureCode::BadCheckpoint => {
             row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
@@ -353,7 +373,7 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
             row!("without a shared disk, run in a copy of the folder", "--workdir .", "hub.options(workdir='.')")
         }
         FailureCode::BlobLost => row!("upload the file again or, if it is an output, submit its job again"),
-        FailureCode::Lost => row!("check why its agents crashed or disconnected, then retry"),
+        FailureCode::Lost => row!("check why the job's agents crashed or disconnected, then retry"),
         FailureCode::ProgramNotFound => {
             let send = row!(
                 "install the program on the agents or in the job's image, or submit it as an input and run it as `./NAME`",
@@ -368,7 +388,7 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
         FailureCode::ProgramNotStarted => {
             return vec![row!("check that the program is executable (`chmod +x`)"), grant()];
         }
-        FailureCode::ArgumentsTooLong => row!("pass long values as files"),
+        FailureCode::ArgumentsTooLong => row!("pass long values as files instead of command-line arguments"),
         FailureCode::LauncherFailed => row!("ask the agent's owner to correct its launcher", "--launcher COMMAND"),
         FailureCode::GpuUnavailable => {
             row!("ask the agent's owner to check its GPUs and CUDA_VISIBLE_DEVICES", "--gpu MODEL")

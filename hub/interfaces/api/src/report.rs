@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 /// The label in which a client lists the metadata of a job's inputs that it could not send, such as row names.
 pub const UNSENT_LABEL: &str = "unsent-metadata";
 
-/// Returns the warnings that follow from a job rather than from its result document: the drawbacks of its plan, and
-/// metadata of its inputs that the stored result lacks.
+/// Returns the warnings to show with a job's result that are not in its result document: those from planning the job,
+/// and one about any input metadata, such as row names, that the client could not send.
 pub fn job_warnings(job: &Job) -> Vec<String> {
     let mut warnings = job.metadata.as_ref().map(plan_warnings).unwrap_or_default();
     if let Some(unsent) = job.labels.get(UNSENT_LABEL) {
@@ -17,7 +17,7 @@ pub fn job_warnings(job: &Job) -> Vec<String> {
     warnings
 }
 
-/// Returns the drawbacks of a plan, given the job's metadata.
+/// Returns the warnings that planning a job has recorded in the job's `metadata`.
 pub fn plan_warnings(metadata: &Map<String, Value>) -> Vec<String> {
     let warnings = metadata.get("warnings").and_then(Value::as_array).into_iter().flatten();
     warnings.filter_map(Value::as_str).map(String::from).collect()

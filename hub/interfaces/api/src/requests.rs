@@ -24,7 +24,8 @@ const ADAPTERS_MAX: usize = 256;
 
 pub(crate) static SCOPES: LazyLock<Vec<&str>> = LazyLock::new(|| Scope::ALL.map(Scope::name).into());
 
-/// The lifetime of a one-time token. The minimum keeps it from expiring before its event is committed.
+/// Returns the field type for the lifetime of a one-time token. The minimum of one second keeps the token from expiring
+/// before its event is committed.
 pub(crate) fn token_ttl() -> Type {
     formats::ttl::<1000, { 30 * 86_400_000 }>("a duration between 1s and 30d")
 }
@@ -82,7 +83,7 @@ request! {
         blob_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Maximum number of blobs.
         blob_count: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
-        /// Memory budget for the accumulators of unfinished jobs.
+        /// Memory budget for the partial results (accumulators) of unfinished jobs.
         accumulator_bytes: Option<u64> = optional(Type::Integer(0..=u64::MAX)),
         /// Maximum concurrent blob uploads per node.
         uploads: Option<u32> = optional(Type::Integer(0..=UPLOADS_MAX.into())),
@@ -174,8 +175,8 @@ request! {
         project: Option<String> = optional(line("p7")),
         /// Creates a provider key, which can only manage this provider's agents and earnings.
         provider: Option<String> = optional(id::<ProviderId>("a provider ID", "v12")),
-        /// Name or ID of the user who gets the key, or `self`. By default, the label is the user's name, and a user
-        /// who does not exist yet is added.
+        /// Name or ID of the user who gets the key, or `self`. If this is omitted, `label` is taken as the user's name.
+        /// A user who does not exist yet is added.
         user: Option<String> = optional(line("self")),
         /// Display name.
         label: String = required(line("ci")),
@@ -187,7 +188,8 @@ request! {
     }
 }
 
-/// A valid [`KeyRequest`]. The caller resolves the names, and fills in the event's project, user and digest.
+/// A validated [`KeyRequest`], with the `KeyCreated` event for it. The caller still has to look up the `project` and
+/// `user` names, and to fill in their IDs and the key's digest in that event.
 #[derive(Debug)]
 pub struct WantedKey {
     pub fact: KeyCreated,
@@ -256,7 +258,8 @@ request! {
     }
 }
 
-/// Returns the fact for a token that is created at `now`.
+/// Validates the body of an `EnrolmentRequest`, and returns the event that creates the enrolment token. Its expiry is
+/// counted from `now`.
 pub fn enrolment(body: &Value, now: Timestamp, token_digest: Digest) -> Validated<EnrolmentCreated> {
     const SINGLE_USE_TTL: DurationMs = DurationMs(900_000);
     const REUSABLE_TTL: DurationMs = DurationMs(7 * 86_400_000);
@@ -287,7 +290,7 @@ request! {
     }
 }
 
-/// Returns the token's lifetime.
+/// Validates the body of an `InviteRequest`, and returns the lifetime of the node's join token.
 ///
 /// # Errors
 /// One fault per invalid field.
@@ -332,9 +335,10 @@ request! {
     pub struct RemovalRequest {
         /// Why the agent is removed. Visible to its provider.
         reason: String = required(line("inconsistent results")),
-        /// Also mark the agent's results in all projects, and forfeit its held earnings. It may have been removed before.
+        /// Treat the agent as dishonest: mark its results in all projects as untrustworthy, and forfeit its held
+        /// earnings. This also works for an agent that has already been removed.
         dishonest: Option<bool> = with_default(Type::Boolean, false),
-        /// Return those earnings to the balances of the projects that paid them. Requires `dishonest`.
+        /// Return the agent's forfeited earnings to the projects that paid them. Requires `dishonest`.
         refund: Option<bool> = with_default(Type::Boolean, false),
     }
 }
@@ -359,7 +363,8 @@ request! {
     pub struct SettlementRequest {
         /// The project whose payments are under review.
         project: String = required(id::<ProjectId>("a project ID", "p4")),
-        /// The credits that the project gets back, which may be 0. The rest is released like any held earnings.
+        /// How many of the credits under review the project gets back, which may be 0. The rest goes to the agent's
+        /// provider after the usual holding period.
         refund: String = required(formats::credits()),
     }
 }
@@ -376,7 +381,7 @@ pub fn settlement(body: &Value, agent: AgentId) -> Validated<ReviewSettled> {
 request! {
     /// Body of `POST /v1/agents/{id}/clear`.
     pub struct ClearanceRequest {
-        /// The project in which the agent was outvoted.
+        /// The project that has restricted the agent to verified work, because other agents outvoted its result.
         project: String = required(id::<ProjectId>("a project ID", "p4")),
     }
 }
@@ -391,13 +396,14 @@ pub fn clearance(body: &Value, agent: AgentId) -> Validated<AgentCleared> {
 }
 
 request! {
-    /// Body of `POST /v1/log/pruning`, which describes an export.
+    /// Body of `POST /v1/log/pruning`. It identifies an export of the oldest events, which the hub then deletes from
+    /// its log.
     pub struct PruneRequest {
         /// The export's first event, which must be the first one that has not been pruned.
         first: u64 = required(Type::Integer(1..=u64::MAX)),
         /// The export's last event, which must be the end of an archive segment.
         last: u64 = required(Type::Integer(1..=u64::MAX)),
-        /// The head that `forge audit verify` prints for the export.
+        /// The hash of the log at the export's last event, which `forge audit verify` prints as `head`.
         head: String = required(head()),
     }
 }
@@ -409,7 +415,8 @@ fn head() -> Type {
 
 const HEAD_EXAMPLE: &str = "blake3:af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262";
 
-/// Returns the first event, the last event and the head of the export.
+/// Validates the body of a `PruneRequest`, and returns the indices of the export's first and last events, and the log's
+/// hash at the last.
 ///
 /// # Errors
 /// One fault per invalid field.
@@ -437,11 +444,11 @@ pub fn transfer(body: &Value) -> Validated<NodeId> {
 request! {
     /// The release that will replace the nodes, as its own CLI describes it.
     pub struct UpgradeTarget {
-        /// Its version number.
+        /// The release's version number.
         release: String = required(line("0.4.0")),
-        /// Its cluster format.
+        /// The release's cluster format: the version of the log and the state that it writes.
         cluster_format: u8 = required(Type::Integer(1..=u8::MAX.into())),
-        /// The kinds of jobs that it can continue, each as `KIND/VERSION`.
+        /// The kinds of job that the release can continue to run, each as `KIND/VERSION`.
         adapters: Vec<String> = required(list(line("blas/1"), 0..=ADAPTERS_MAX)),
     }
 }
@@ -449,9 +456,10 @@ request! {
 request! {
     /// Body of `POST /v1/cluster/upgrade`.
     pub struct UpgradeRequest {
-        /// Only run the checks.
+        /// Only check whether the cluster can be upgraded, and change nothing.
         dry_run: Option<bool> = with_default(Type::Boolean, false),
-        /// Prepare the nodes to be replaced with this release, instead of switching to their installed programs.
+        /// Prepare for the nodes to be replaced by new ones that run this release, for example from a new container
+        /// image. Without this, each node restarts with the `forge` binary that is installed on its machine.
         #[serde(skip_serializing_if = "Option::is_none")]
         target: Option<UpgradeTarget> = optional(Type::Object(UpgradeTarget::fields())),
     }

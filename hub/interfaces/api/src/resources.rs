@@ -11,14 +11,14 @@ pub struct Resources {
     /// CPUs.
     pub cpus: u32,
     pub memory_bytes: u64,
-    /// A multiple of 0.125, since tasks can share a GPU.
+    /// The number of GPUs. It is a multiple of 0.125, because several tasks can share one GPU.
     #[serde(serialize_with = "without_zero_fraction")]
     pub gpus: f64,
     /// Disk space for temporary files.
     pub disk_bytes: u64,
 }
 
-/// Writes `2` rather than `2.0`.
+/// Serializes a whole number without a decimal point: `2` rather than `2.0`.
 fn without_zero_fraction<S: serde::Serializer>(count: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     if count.fract() == 0.0 { serializer.serialize_u64(*count as u64) } else { serializer.serialize_f64(*count) }
 }
@@ -49,7 +49,7 @@ impl fmt::Display for Resources {
     }
 }
 
-/// How much of one of an agent's resources is reserved.
+/// How much of one of an agent's resources is reserved. Each variant holds the reserved amount and then the capacity.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Reserved {
     Count(f64, f64),

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-/// The type of a retention period in a request.
+/// Returns the type against which a retention period in a request is validated.
 fn period() -> Type {
     let expected = "a duration between 1s and 36500d";
     formats::duration_between::<{ *RETENTION_MS.start() }, { *RETENTION_MS.end() }>(expected, "365d")
@@ -23,7 +23,7 @@ pub fn show_period(period: DurationMs) -> String {
     format!("{}{unit}", period.0 / ms)
 }
 
-/// What happens to finished jobs.
+/// The cluster's settings for when finished jobs move from memory to disk, and when they are deleted.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Retention {
     /// How long a finished job stays in memory before it moves to disk, where it remains readable.
@@ -77,7 +77,7 @@ pub fn read_project(body: &Value, project: ProjectId) -> Result<ProjectRetention
     Ok(ProjectRetentionSet { project, period: period.as_deref().map(valid_duration) })
 }
 
-/// How long a project's finished jobs and unused uploads are kept. Null means until they are deleted.
+/// How long a project's finished jobs and unused uploads are kept. A null period means that there is no time limit.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProjectRetention {
     #[schema(example = "p7")]

@@ -4,7 +4,8 @@ use forge_event::ShardIndex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// How far an attempt had got at its agent's latest report. The furthest attempt is the greatest.
+/// How far an attempt had got at its agent's latest report. Values are ordered by progress, so the maximum is the
+/// attempt that has got furthest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct AttemptProgress {
     /// The completed fraction of the shard in thousandths, from 1 to 999.
@@ -14,7 +15,8 @@ pub struct AttemptProgress {
 }
 
 impl AttemptProgress {
-    /// Clamps an agent's claim, because only a result completes a shard. Returns `None` if it claims no progress.
+    /// Records the progress that an agent reports, in thousandths. It is capped at 999, because only a result completes
+    /// a shard. Returns `None` if the agent reports no progress.
     pub fn claimed(permille: u16, elapsed_ms: u64) -> Option<AttemptProgress> {
         if permille > 0 { Some(AttemptProgress { permille: permille.min(999), elapsed_ms }) } else { None }
     }
@@ -38,8 +40,9 @@ pub type RunningShards = BTreeMap<ShardIndex, AttemptProgress>;
 
 /// Estimates the time until `left_count` shards have results, if `running_count` of them run at a time.
 ///
-/// The `reported` shards continue at their mean speed. Each of the others takes `turnaround_ms` or, before the job's first
-/// result, as long as the reported ones will have taken.
+/// The `reported` shards are assumed to continue at their mean speed. Every other shard is assumed to take
+/// `turnaround_ms`. That is `None` before the job's first result, and the projected total time of a reported shard is
+/// used instead. Returns `None` if no shard has reported progress.
 pub fn remaining_ms(
     reported: &RunningShards,
     running_count: u64,
@@ -56,9 +59,10 @@ pub fn remaining_ms(
     last_end_ms(times_left_ms, running_count, left_count, shard_ms)
 }
 
-/// Returns when the last of `left_count` shards ends, given the `ends` of some of the running ones.
+/// Estimates the time until the last of `left_count` unfinished shards ends. `ends` holds the remaining times of those
+/// running shards for which an estimate exists.
 ///
-/// Each of the others takes `shard_ms`. Returns `None` if none is running.
+/// Every other shard is assumed to take `shard_ms`. Returns `None` if no shard is running.
 pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, shard_ms: u128) -> Option<u64> {
     // A running shard without a known end is assumed to need the whole `shard_ms`.
     ends.resize(ends.len().max(running_count as usize), shard_ms);

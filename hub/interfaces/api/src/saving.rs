@@ -1,6 +1,8 @@
-//! The rule for saving what tasks have changed in their working directory, as far as it needs no local file.
+//! Decides which of the files that tasks have changed in their working directory may be saved to the user's folder, and
+//! where.
 //!
-//! A client adds only what depends on its own folder. `tests/paths/saved.json` has the fixtures for all of it.
+//! This module has the checks that need no access to the user's files. A client adds the checks that depend on what is
+//! in its local folder. `tests/paths/saved.json` has test cases for both parts.
 
 use crate::private::{GENERATED_MARKERS, IGNORE_FILE, is_version_control};
 use crate::task::TaskOutput;
@@ -11,27 +13,30 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// How the names of a user's scripts end. No task replaces one unasked. `.gitignore` decides what a Python project sends.
+/// The endings of the file names of a user's scripts. A task's file replaces such a script only if the user has named
+/// it as an output. `.gitignore` is included because it determines which files a Python project uploads.
 const SCRIPTS: &str = ".bash .gitignore .jl .pl .py .r .rprofile .sbatch .sh .smk makefile snakefile";
-/// The files that Python, R, Make or Snakemake would load even if they are new.
+/// The endings of the files that Python, R, Make or Snakemake may load automatically, so that even a new one could run
+/// code.
 const LOADED: &str = ".pth .py .pyc .rprofile .smk .snakemake .so makefile snakefile";
-/// Other source code, and the files that tools run commands from.
+/// The endings of all other source files, and of the configuration files from which tools run commands.
 const SOURCES: &str = ".awk .bat .c .cc .cjs .class .cmake .cpp .cs .csh .cu .cxx .dll .do .dylib .exe .f .f90 .f95 .fish \
     .go .h .hpp .hs .hy .ipynb .jar .java .js .kt .lua .m .mjs .mk .nf .php .pm .ps1 .pyx .qmd .rb .rmd .rs .scala \
     .slurm .sql .swift .tcl .ts .xsh .zsh .pre-commit-config.yaml .vscode/tasks.json cargo.toml cmakelists.txt \
     dockerfile justfile package.json pyproject.toml requirements.txt .cargo/config.toml .renviron .whl \
     nextflow.config setup.cfg tox.ini";
-/// Maximum number of replaceable versions of a path.
+/// Maximum number of versions of one path that are remembered as safe to overwrite.
 const VERSIONS_MAX: usize = 4;
 
 /// What a job's tasks have created or changed in their copies of a working directory.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct WorkdirChanges {
-    /// Whether you have submitted the job. Anyone else's replaces nothing.
+    /// Whether the caller submitted this job. Files from another user's job must not overwrite any local file.
     pub own: bool,
-    /// Ordered by task, and then as in the task's `outputs`.
+    /// The changed files, ordered by task, and within a task as in its `outputs`.
     pub files: Vec<FileChange>,
-    /// Some of the files that tasks have deleted, and the most that one task has. Saving deletes nothing.
+    /// Some of the files that tasks have deleted from their copies. `deleted_count` is the largest number that any one
+    /// task has deleted. Saving the changes never deletes a local file.
     pub deleted: Vec<String>,
     pub deleted_count: u64,
     /// The tasks whose list of files the cluster has lost.
@@ -40,27 +45,33 @@ pub struct WorkdirChanges {
     pub next_task: Option<u32>,
 }
 
-/// One task's version of a path. Its `saved_path` is that path if all tasks agree, and is otherwise in `task_folder`.
+/// A file as one task has created or changed it. If all tasks that wrote this path agree on its contents, `saved_path`
+/// is the path itself. Otherwise `saved_path` is inside `task_folder`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FileChange {
     #[serde(flatten)]
     pub output: TaskOutput,
     pub task: u32,
-    /// Where the file also goes if its own path is taken.
+    /// The task's own folder. The file is saved in this folder if it cannot be saved at its own path.
     pub task_folder: String,
-    /// Why it must not be saved.
+    /// Why the file must not be saved. Null if it may be saved.
     pub refusal: Option<Refusal>,
-    /// The start of the path that a declared output spells out. No protection applies to that part.
+    /// The leading part of the path that the user has written out, without wildcards, in a declared output. The user
+    /// has asked for that part explicitly, so it is exempt from the checks that protect local files. May be empty.
     pub named: String,
-    /// Whether it is a declared output, which also replaces a file that was not sent.
+    /// Whether the file matches a declared output. Such a file may also overwrite a local file that was not sent with
+    /// the job.
     pub declared: bool,
-    /// Whether it must not be saved over a local file with other contents, because that is the user's code.
+    /// Whether a local file at this path counts as the user's code, and must not be overwritten with different
+    /// contents.
     pub guarded: bool,
-    /// The local versions that it may replace: those that were sent, and those of the jobs that this one retries.
+    /// The versions of the local file that may be overwritten: the version that was sent with the job and, if the job
+    /// is a retry, the versions that the earlier jobs produced.
     pub replaces: Vec<FileEntry>,
 }
 
-/// The part of a path that would have had to be named as an output, and why.
+/// Why a file must not be saved. `path` is the protected file or folder, which the user would have to name as an output
+/// to have it saved.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Refusal {
     pub path: String,
@@ -83,26 +94,30 @@ pub fn is_code(entry: &FileEntry) -> bool {
     entry.executable || (is_source && entry.r#type != FileType::Folder)
 }
 
-/// Returns the first version-control folder in a path that no pattern spells out. A hook there would run as the user.
+/// Returns the first version-control folder in `path`, such as `.git`, that no `declared` output names explicitly.
+/// Saving into such a folder is unsafe, because a hook in it would run as the user.
 pub fn unnamed_version_control<'p>(declared: &[Pattern], path: &'p str) -> Option<&'p str> {
     let count_named = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
     let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(count_named).max().unwrap_or(0);
     parents(path).chain([path]).filter(|part| part.rsplit('/').take(1).any(is_version_control)).nth(named_count)
 }
 
-/// Decides how the changes of one job are saved. It has to [see](SavingRule::observe) all of them first.
+/// Decides whether and where each file that a job's tasks have changed is saved. Pass all of the changes to
+/// [`SavingRule::observe`] before asking for a decision.
 #[derive(Debug, Default)]
 pub struct SavingRule {
-    /// Whether new code is refused too, and no configuration or executable is replaced.
+    /// Whether to apply stricter checks: new files that tools load automatically are refused, and YAML files, source
+    /// code and executables are not overwritten.
     pub is_strict: bool,
-    /// The versions that may be replaced, by path.
+    /// For each path, the versions of the local file that may be overwritten.
     replaceable: BTreeMap<String, Vec<FileEntry>>,
     /// What tasks have left at each path, or `None` if they disagree. The keys are digests, to bound their size.
     versions: BTreeMap<Digest, Option<Digest>>,
 }
 
 impl SavingRule {
-    /// Lets a change replace this version of a path. Only the first few versions of each count.
+    /// Allows a task's file to overwrite this version of a local file. Only the first `VERSIONS_MAX` versions of each
+    /// path are kept.
     pub fn add_replaceable(&mut self, entry: FileEntry) {
         let versions = self.replaceable.entry(entry.path.clone()).or_default();
         if versions.len() < VERSIONS_MAX {
@@ -110,7 +125,8 @@ impl SavingRule {
         }
     }
 
-    /// Notes one task's version of a path, and returns the number of paths that are known.
+    /// Records one task's version of a path, in order to detect paths on which tasks disagree. Returns the number of
+    /// distinct paths recorded so far.
     pub fn observe(&mut self, entry: &TreeEntry) -> usize {
         let as_folder = Digest::default();
         let own = if entry.kind == EntryKind::Folder { as_folder } else { tree_digest([entry]) };
@@ -121,7 +137,8 @@ impl SavingRule {
         self.versions.len()
     }
 
-    /// Returns whether a path would mark a folder that was sent as an environment or a cache.
+    /// Returns whether `path` is a marker file that would make a folder of the job's inputs look like an environment or
+    /// a cache. Later jobs would then leave that folder out of their uploads.
     fn hides_sent_files(&self, path: &str) -> bool {
         let Some((folder, name)) = path.rsplit_once('/') else { return false };
         let prefix = format!("{folder}/");
@@ -129,7 +146,8 @@ impl SavingRule {
             && self.replaceable.range(prefix.clone()..).next().is_some_and(|(sent, _)| sent.starts_with(&prefix))
     }
 
-    /// Decides about one change of a task, for which the user has `declared` these outputs.
+    /// Decides whether and where a file that a task has changed is saved. `declared` are the output patterns that the
+    /// user has given.
     pub fn decide(&self, task: u32, task_folder: &str, entry: FileEntry, declared: &[Pattern]) -> FileChange {
         let path = entry.path.as_str();
         let parts = || parents(path).chain([path]);
@@ -148,9 +166,9 @@ impl SavingRule {
             // Git takes a folder of any name for a repository if it has this file, and obeys its configuration.
             Some((path, "version control"))
         } else if has_ending(path, "uv.toml") {
-            Some((path, "it decides what is installed"))
+            Some((path, "it controls which packages are installed"))
         } else if has_ending(path, IGNORE_FILE) || parts().any(|part| self.hides_sent_files(part)) {
-            Some((path, "it decides what is sent"))
+            Some((path, "it controls which files are uploaded"))
         } else if self.is_strict && (is_profile || has_ending(path, LOADED)) {
             Some((path, "code"))
         } else {
@@ -169,7 +187,7 @@ impl SavingRule {
             declared: covering.iter().any(|pattern| pattern.starts_with('.') || !path.starts_with('.')),
             guarded: named != path && (has_ending(path, SCRIPTS) || (self.is_strict && steers_workflow)),
             replaces,
-            // An executable that has lost its mode can still be run with `sh`.
+            // A file that replaces code counts as code even without the executable bit, since `sh` can still run it.
             output: TaskOutput { code: replaces_code || is_code(&entry), entry, saved_path },
         }
     }

@@ -36,7 +36,7 @@ pub fn read(body: &Value) -> Result<SchedulingChanged, Vec<FieldFault>> {
     Ok(SchedulingChanged { preempt_after: preempt_after.as_deref().map(valid_duration) })
 }
 
-/// Why an attempt went to its agent. The hub finds that out by making the decision again from the log.
+/// Why the scheduler assigned an attempt to its agent. The hub finds that out by replaying the decision from the log.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AssignmentExplanation {
     #[schema(example = "j1842.17.1")]
@@ -45,36 +45,40 @@ pub struct AssignmentExplanation {
     pub assigned_index: u64,
     /// The agent that the scheduler chose.
     pub agent: String,
-    /// Why the job was served at that moment.
-    #[schema(example = "It was first in the queue, because it was its project's turn")]
+    /// Why the scheduler chose this job, rather than another waiting job, at that moment.
+    #[schema(example = "The job was first in the queue, because it was its project's turn")]
     pub why_job: String,
-    /// Why it got that agent.
-    #[schema(example = "The agent had the lowest cost among those that were compared")]
+    /// Why the scheduler chose this agent for the attempt.
+    #[schema(
+        example = "The agent had the lowest cost (expected time to a result) among the agents that were compared"
+    )]
     pub why_agent: String,
     /// The agents that the scheduler compared, starting with the chosen one. Empty for a spot check, and for an attempt
     /// that went back to its agent after a reconnect.
     pub compared: Vec<ComparedAgent>,
-    /// The other agents, by the reason that ruled them out.
+    /// The agents that were not compared, counted by the reason that ruled them out.
     pub others: Vec<RuledOut>,
-    /// What became of the agent in the `agent` parameter. Null without that parameter.
+    /// Why the agent named in the request's `agent` parameter was or was not chosen. Null without that parameter.
     pub asked: Option<String>,
 }
 
 /// One of the agents that the scheduler compared.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ComparedAgent {
-    /// Null if the caller is not allowed to see agents, unless this is the chosen one.
+    /// The agent's ID. Null if the caller is not allowed to see agents, unless this is the chosen agent.
     pub id: Option<String>,
     #[schema(example = "higher cost")]
     pub verdict: String,
-    /// Null if the scheduler did not need to compute it.
+    /// The estimated cost of running the shard on this agent. Null if the scheduler did not need to compute it.
     pub cost: Option<PlacementCost>,
 }
 
-/// What it would have cost to give the shard to one agent. The lowest total wins.
+/// The scheduler's estimate of the cost, in time, of giving the shard to one agent. The agent with the lowest total is
+/// chosen.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlacementCost {
-    /// The sum of the three times, raised for the load, the region and a lack of reliability.
+    /// The sum of `run_ms`, `latency_ms` and `download_ms`, increased by penalties for the agent's load, its region and
+    /// its failed attempts.
     pub total_ms: f64,
     /// The expected time until the agent would have computed the shard, including the wait behind its other work.
     pub run_ms: u64,
@@ -83,14 +87,16 @@ pub struct PlacementCost {
     pub download_ms: u64,
     /// The share of the agent's CPUs that were in use.
     pub load_percent: u16,
-    /// What is added because the agent's region had already got part of the job.
+    /// The percentage that is added to the cost because agents in the same region had already been given part of the
+    /// job.
     pub region_penalty_percent: f64,
     /// The share of the agent's recent attempts that had succeeded.
     pub reliability_percent: f64,
 }
 
 impl PlacementCost {
-    /// Returns the total for people to read. Short times keep their decimals, which may have decided.
+    /// Formats the total cost for people. A total below a second keeps two decimals, because they may have decided
+    /// between two agents.
     pub fn total(&self) -> String {
         if self.total_ms < 1000.0 { format!("{:.2} ms", self.total_ms) } else { span(self.total_ms as u64) }
     }
@@ -109,7 +115,7 @@ impl PlacementCost {
     }
 }
 
-/// Agents that were not compared for the same reason.
+/// A group of agents that the scheduler ruled out for the same reason, before it compared costs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RuledOut {
     #[schema(example = "had no room")]

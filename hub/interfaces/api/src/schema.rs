@@ -28,7 +28,8 @@ enum_schemas! {
     EnrolmentState in forge_contract::states: "Whether an enrolment token can be used, and if not, why.";
     JobState in forge_contract::states: "The state of a job. `succeeded`, `failed` and `cancelled` are terminal.";
     Mismatch in forge_contract::states: "Why an agent cannot run a job: its state, or the first requirement that it does not meet.";
-    PoolState in forge_contract::states: "Whether a pool starts machines.";
+    PoolState in forge_contract::states: "Whether a pool, which is a provider's source of agents, is starting machines \
+        on demand.";
     Reason in forge_contract::states: "Why a job, shard or agent is in its current state.";
     Phase in forge_event: "What a running task is doing. It is `assigned` for its first few seconds.";
     Role in forge_event: "The purpose of an attempt.";

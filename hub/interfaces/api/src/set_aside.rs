@@ -1,10 +1,11 @@
-//! Failures for which a machine may be to blame, and the machines that jobs have set aside.
+//! Task failures that may be a machine's fault, and the agents that a job has *set aside*, which means that it gives
+//! them no tasks for a while.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
 
-/// An agent, as a job names it.
+/// An agent's ID and host name, as they appear in a job's details.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NamedAgent {
     #[schema(example = "a37")]
@@ -20,7 +21,7 @@ impl fmt::Display for NamedAgent {
     }
 }
 
-/// A failed attempt that shows what goes wrong on an agent.
+/// An example of a failed attempt on one agent, which shows the error that tasks get there.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AgentFailure {
     #[serde(flatten)]
@@ -34,16 +35,17 @@ pub struct AgentFailure {
     pub stderr_bytes: u64,
 }
 
-/// The failures that do not count until one of them has run on another agent. Their tasks are `queued` or `running`.
+/// Task failures that are not final yet, because the hub first reruns a failed task on another agent to see whether the
+/// machine was at fault. The affected tasks are `queued` or `running`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProvisionalFailures {
     pub count: u64,
-    /// Why the first of them failed, for people to read.
+    /// Why the first of these tasks failed, for people to read.
     #[schema(example = "exited with code 127")]
     pub detail: String,
 }
 
-/// A job that has set an agent aside.
+/// A job that gives this agent no tasks for a while, because its tasks fail on this agent and succeed on others.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct SetAsideBy {
     #[schema(example = "j1842")]
@@ -51,14 +53,15 @@ pub struct SetAsideBy {
     pub at: String,
 }
 
-/// A project that gives an agent only verified work, because other machines have outvoted it.
+/// A project in which this agent was outvoted: independent machines agreed on a different result than the agent's. The
+/// project gives the agent only tasks whose results are verified.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OutvotedIn {
     pub project: String,
     pub project_name: String,
-    /// The job in which it was first outvoted.
+    /// The job in which the agent was first outvoted.
     pub job: String,
-    /// The number of confirmed results after which it gets unchecked work again.
+    /// How many more of the agent's results have to be confirmed before it gets unverified tasks of this project again.
     pub agreements_left: u8,
 }
 
@@ -66,6 +69,9 @@ impl fmt::Display for OutvotedIn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let OutvotedIn { project_name, job, agreements_left, .. } = self;
         let results = crate::readable::counted((*agreements_left).into(), "more confirmed result");
-        write!(f, "in {job}, so project `{project_name}` gives it only verified work until it has {results}")
+        write!(
+            f,
+            "in {job}, so project `{project_name}` gives it only verified work until the agent has delivered {results}"
+        )
     }
 }

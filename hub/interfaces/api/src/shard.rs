@@ -1,4 +1,4 @@
-//! Shards, which include tasks.
+//! The API's description of a shard. A task is a shard too.
 
 use crate::attempt::Attempt;
 use forge_event::named;
@@ -17,7 +17,8 @@ named! {
         Verifying = "verifying",
         /// The shard has an accepted result, which need not have been spot-checked.
         Completed = "completed",
-        /// The job finished, or the stage was discarded, before the shard had a result; or the task did not succeed.
+        /// The shard has ended without an accepted result. Either its job finished or its stage was discarded first, or
+        /// it is a task that did not succeed.
         Closed = "closed",
         ..
     }

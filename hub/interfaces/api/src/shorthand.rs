@@ -1,4 +1,4 @@
-//! The shorter forms that a submission may use, because they are what people write first.
+//! Short forms that a job submission may use. They are accepted because people tend to write them first.
 //!
 //! | Short form | Stands for |
 //! |---|---|
@@ -76,7 +76,8 @@ pub fn input_map() -> Type {
     Type::Map(Box::new(Entries { key, value: Type::Blob, count_max: TREE_ENTRIES_MAX, nullable: false }))
 }
 
-/// Returns the blob of each input file, or `None` unless the request is for a command that lists its files itself.
+/// Returns the blob of each input file by path, if the request is for a command whose `inputs` is a map from paths to
+/// blobs. Returns `None` for any other request.
 ///
 /// # Errors
 /// One fault per invalid path or digest.

@@ -35,8 +35,8 @@ request! {
         spec: Value = required(Type::Variants),
         /// Display name.
         name: Option<String> = optional(line("nightly")),
-        /// Add the job to your group of this name, one row in job lists. A group can be shown, cancelled and deleted
-        /// as a whole.
+        /// Add the job to your group of this name, which job lists show as one row. A group can be shown, cancelled and
+        /// deleted as a whole.
         group: Option<String> = optional(formats::group_name()),
         /// Shard size in cells, the kind's smallest unit of work. Affects the plan, never the result.
         shard_cells: Option<u64> = optional(Type::Integer(1..=u64::MAX)),
@@ -47,7 +47,8 @@ request! {
         verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
         /// Limits on cost, time and retries.
         limits: Option<BTreeMap<JobLimit, Value>> = optional(Type::Object(limit_fields())),
-        /// From 0 to 9; each step doubles the job's part of its owner's share.
+        /// Priority among your own jobs, from 0 to 9; each step up doubles this job's share of agents relative to your
+        /// other jobs.
         priority: Option<u8> = with_default(Type::Integer(0..=9), PRIORITY_DEFAULT),
         /// Key-value pairs for filtering job lists.
         labels: Option<BTreeMap<String, String>> = optional(formats::labels(false)),
@@ -57,7 +58,7 @@ request! {
         allow_wait: Option<bool> = with_default(Type::Boolean, false),
         /// Keep the job open, so that tasks can be added until it is closed.
         open: Option<bool> = with_default(Type::Boolean, false),
-        /// Jobs that have to succeed before this one is planned. If one does not, this one fails.
+        /// Jobs that have to succeed before this job is planned. If any of them does not succeed, this job fails.
         after: Option<Vec<DependencyRequest>> = optional(dependency::list()),
     }
 }
@@ -82,7 +83,7 @@ request! {
         Quorum = "quorum" {
             /// Number of providers that have to agree.
             copies: u8 = required(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
-            /// Deprecated: takes the place of `copies`, which it must not exceed.
+            /// Deprecated: the number of providers that have to agree. It overrides `copies`, and must not exceed it.
             agree: Option<u8> = optional(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
         }
     }
@@ -133,7 +134,7 @@ pub fn limit_fields() -> Vec<Field> {
     JobLimit::ALL.map(field).into()
 }
 
-/// Returns the amount of a limit whose value has passed validation, or `None` for null.
+/// Converts a limit's validated value to a number of micro-credits, milliseconds or items. Returns `None` for null.
 pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
     let (unit, _) = limit.describe();
     Some(match unit {
@@ -143,7 +144,8 @@ pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
     })
 }
 
-/// Returns the type of a GPU requirement. It rejects `none` and a bare size, which would be taken for models.
+/// Returns the type against which a GPU requirement is validated. It rejects `none` and a bare size such as `40GiB`,
+/// which would otherwise be parsed as the names of GPU models.
 fn gpus() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": limits::NAME_BYTES_MAX});
     let accepts = |text: &str| {
@@ -215,7 +217,7 @@ impl From<RequirementsRequest> for Requirements {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Submission {
     pub fact: JobSubmitted,
-    /// A prefix of the expected plan's digest, in lowercase hex.
+    /// The prefix, in lowercase hex, that the plan's digest must have for the submission to be accepted.
     pub expect_plan: Option<String>,
 }
 

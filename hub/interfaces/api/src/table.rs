@@ -15,10 +15,10 @@ use forge_tasks::command::number;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Number of a group's result columns that a terminal shows by default, besides the rest of an estimate's columns. The
-/// others are [`Column::is_wide`].
+/// Number of a group's result columns that a terminal shows by default. The error and bounds of an estimate among them
+/// are shown in addition. The other result columns are [`Column::is_wide`].
 const RESULTS_MAX: usize = 4;
-/// Significant digits of a readable [`Cell::Result`].
+/// Number of significant digits with which a [`Cell::Result`] is shown to people.
 const DIGITS: i32 = 6;
 
 /// What a column holds.
@@ -232,7 +232,8 @@ impl Table<Task> {
     }
 }
 
-/// Returns what people see in place of a measurement while a task runs. CSV has only final measurements.
+/// Returns a cell with a running task's current usage, which people see until the final measurement exists. The cell is
+/// empty in CSV, which has only final measurements.
 fn live(task: &Task, text: fn(&LiveUsage) -> Option<String>) -> Option<Cell> {
     Some(Cell::Worded(String::new(), text(task.live.as_ref()?)?))
 }
@@ -248,7 +249,8 @@ fn cause(task: &Task) -> Option<Cell> {
     Some(Cell::Worded(cause.to_string(), code.map_or(cause.to_string(), |code| format!("{cause} {code}"))))
 }
 
-/// Returns a task's output paths: all that are listed for CSV, and the first with a count for people.
+/// Returns the cell for a task's outputs. In CSV it has all listed paths. People see the first path and the number of
+/// others.
 fn outputs(task: &Task) -> Option<Cell> {
     let file_count_text = crate::readable::counted(task.output_count.into(), "file");
     let mut paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
@@ -306,7 +308,8 @@ impl Table<GroupRow> {
     }
 }
 
-/// Returns the name of the estimate whose error or bound a result is, or else the result's own name.
+/// Strips the suffix from the name of an error or a bound, so that `price_stderr` and `price_low` both give `price`.
+/// `stderr` gives `mean`, and any other name is returned unchanged.
 fn estimate_of(name: &str) -> &str {
     if name == "stderr" {
         return "mean";
@@ -314,7 +317,8 @@ fn estimate_of(name: &str) -> &str {
     ["_stderr", "_error", "_low", "_high"].iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name)
 }
 
-/// Returns a job's result, with the standard error or the half-width of the interval that belongs to it.
+/// Returns the cell for the job's result `name`. If the job also reports a standard error or an interval for that
+/// result, the cell includes this uncertainty, which determines the rounding.
 fn result_cell(row: &GroupRow, name: &str) -> Option<Cell> {
     let value = *row.results.get(name)?;
     let estimate = estimate_of(name);

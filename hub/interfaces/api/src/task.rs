@@ -56,8 +56,8 @@ named! {
     /// The state of a task.
     #[derive(ToSchema, Default)]
     pub enum TaskState {
-        /// Waiting for an agent, for the first time or for a retry, for the verdict on a provisional failure, or for
-        /// the verification of its job.
+        /// The task is waiting for one of three things: an agent for its first or next attempt, a rerun that shows
+        /// whether its failure was the machine's fault, or the verification of its job.
         #[default]
         Queued = "queued",
         /// Assigned to an agent. Its `phase` says how far it has got.
@@ -97,7 +97,7 @@ named! {
         Lost = "lost",
         /// No agent could start the program, or deliver its result.
         NotStarted = "not_started",
-        /// The copies of a verified task differ, and too few agree on any result.
+        /// The task was run several times for verification, and too few of the runs agree on any one result.
         Disputed = "disputed",
         /// The task's result had to be confirmed, but no other machine could run it.
         Unconfirmed = "unconfirmed",
@@ -110,12 +110,13 @@ named! {
 pub struct TaskOutput {
     #[serde(flatten)]
     pub entry: FileEntry,
-    /// Where the file goes among the outputs of the whole job: `path` if the pattern that declares it differs between all
-    /// tasks, and otherwise `path` in a folder named after the task's parameters. An undeclared change to a `workdir`
-    /// keeps its `path`, which other tasks may have too.
+    /// The file's path when the outputs of all tasks are saved together. This is `path` itself if the declared output
+    /// pattern is different for every task. Otherwise it is `path` inside a folder named after the task's parameters. A
+    /// file that the task changed in a `workdir` without declaring it keeps its `path`, so several tasks may have the
+    /// same one.
     #[schema(example = "rate-0.1_run-2/plot.png")]
     pub saved_path: String,
-    /// Whether it is source code or executable. Clients name such a file when they create or change it.
+    /// Whether the file is source code or executable. Clients tell the user when they create or change such a file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub code: bool,
 }
@@ -132,7 +133,8 @@ impl TaskOutput {
         outputs.map(|(saved_path, entry)| TaskOutput::new(entry.into(), saved_path)).collect()
     }
 
-    /// Returns the task's own folder, if the file is saved in that.
+    /// Returns the name of the task's own folder if the file is saved inside that folder, and `None` if it is saved at
+    /// its plain path.
     pub fn folder(&self) -> Option<&str> {
         self.saved_path.split_once('/').filter(|(_, path)| *path == self.entry.path).map(|(folder, _)| folder)
     }
@@ -145,22 +147,23 @@ impl TaskOutput {
 
 /// One run of a command with one combination of parameters, or one call of a Python function.
 ///
-/// Measurements are null until the program has finished. Short calls that ran in one batch have its means. Those of a
-/// task that resumed from a checkpoint include the attempts that led up to it.
+/// Measurements are null until the program has finished. If several short calls ran in one batch, each reports the
+/// batch's mean values. If a task resumed from a checkpoint, its measurements include the earlier attempts that led up
+/// to the checkpoint.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct Task {
     /// The task's number, from 0. It is also the number of its shard.
     pub task: u32,
     pub state: TaskState,
-    /// Null unless the task has succeeded or failed.
+    /// Whether other machines have confirmed the task's outcome. Null unless the task has succeeded or failed.
     pub assurance: Option<Assurance>,
-    /// Null unless the task is running.
+    /// What the task is currently doing. Null unless the task is running.
     #[schema(value_type = Option<crate::schema::Phase>)]
     pub phase: Option<Phase>,
-    /// Absent unless the task is in the phase `running` or `delivering`.
+    /// The task's current use of resources. Absent unless the task is in the phase `running` or `delivering`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveUsage>,
-    /// Null unless the task has failed.
+    /// The category of the task's failure. Null unless the task has failed.
     pub cause: Option<Cause>,
     /// Why the task failed, for people to read.
     #[schema(example = "exited with code 3")]
@@ -179,7 +182,8 @@ pub struct Task {
     pub fields: Map<String, Value>,
     pub duration_ms: Option<u64>,
     pub cpu_ms: Option<u64>,
-    /// Null also if the task ended before the first sample, which is taken after 20 ms.
+    /// The most memory that the task used. Null until the program has finished, and also if it ended before the first
+    /// sample, which is taken after 20 ms.
     pub peak_memory_bytes: Option<u64>,
     pub memory_limit_bytes: Option<u64>,
     /// The agent of the current or last attempt.
@@ -190,22 +194,26 @@ pub struct Task {
     /// The number of the current or last attempt, from 1. `/v1/shards/{job}.{task}` lists all of the task's attempts.
     pub attempt: Option<u16>,
     pub finished_at: Option<String>,
-    /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
+    /// The task's output files, sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the
+    /// task itself to see them.
     pub outputs: Vec<TaskOutput>,
     pub output_count: u32,
-    /// Whether the task has failed in a verified job, and has output that only `of_attempt` returns. Absent if not.
+    /// True if the task has failed in a verified job, and its unverified output is therefore hidden. To read that
+    /// output, request a specific attempt with the `of_attempt` parameter. Absent if false.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub outputs_withheld: bool,
-    /// The folder for the task's version of a file on which tasks differ. Absent unless the spec has a `workdir`.
+    /// The folder in which this task's version of a file is saved if tasks have written different contents to the same
+    /// path. Absent unless the spec has a `workdir`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
     /// Up to 8 of the files that the task has deleted from its copy of the `workdir`. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deleted: Vec<String>,
-    /// How many files the task has deleted from that copy. Absent if there are none.
+    /// How many files the task has deleted from its copy of the `workdir`. Absent if there are none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub deleted_count: u64,
-    /// The paths of those of the listed `outputs` that were kept only because the task failed. Absent if there are none.
+    /// The paths in `outputs` that match no declared output, and were kept only because the task failed. Absent if
+    /// there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undeclared_outputs: Vec<String>,
     /// Files that the command wrote, but that match no declared output and were not kept. Absent if there were none.
@@ -214,7 +222,8 @@ pub struct Task {
     /// The task's latest checkpoint. Absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<Checkpoint>,
-    /// Whether the task was stopped, and a newer checkpoint is still on its way or has been lost. Absent if not.
+    /// True if the task was stopped, and wrote a checkpoint newer than `checkpoint` that has not reached the hub. That
+    /// checkpoint is still being uploaded, or has been lost. Absent if false.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub checkpoint_undelivered: bool,
     /// The digest of all `outputs`, or null if none is listed. It covers paths, contents, executable bits and links.
@@ -222,8 +231,8 @@ pub struct Task {
     /// How much the program wrote, including what was omitted from the log.
     pub stdout_bytes: Option<u64>,
     pub stderr_bytes: Option<u64>,
-    /// The digest of a command's whole stdout, including what was omitted from the log. Null if it printed nothing,
-    /// or if the job is verified and has not compared it.
+    /// The digest of a command's whole stdout, including what was omitted from the log. Null if the command printed
+    /// nothing, or if the job is verified but stdout was not part of the comparison.
     pub stdout_digest: Option<String>,
     /// The size of the values and exceptions of a Python task. Get them from `/v1/jobs/{id}/values`.
     pub value_bytes: Option<u64>,
@@ -234,7 +243,8 @@ fn is_zero(count: &u64) -> bool {
 }
 
 impl Task {
-    /// Returns whether the task has attempts that its own fields do not describe, which are worth reading from the log.
+    /// Returns whether the task has had attempts that its fields do not describe, such as earlier failures. Only then
+    /// is it worth reading the task's attempts from the log.
     pub fn has_history(&self) -> bool {
         let describes_last_attempt = self.state == TaskState::Running || self.duration_ms.is_some();
         self.attempt.is_some_and(|attempt| attempt > 1 || !describes_last_attempt)
@@ -248,7 +258,7 @@ impl Task {
         }
     }
 
-    /// Lists the task's outputs, given its [`TaskList::values`].
+    /// Fills in the task's output fields from the files in `entries`. `values` are the task's [`TaskList::values`].
     pub fn set_outputs(&mut self, tasks: &TaskList, values: &[String], entries: Vec<TreeEntry>) {
         self.outputs_digest = Some(tree_digest(&entries).to_string());
         if self.cause.is_some() && !tasks.has_workdir() {
@@ -265,7 +275,7 @@ pub struct TaskFailure {
     pub exit_code: Option<u8>,
     /// Number of the signal that killed the task's process.
     pub signal: Option<u8>,
-    /// One line without control characters.
+    /// A description of the failure for people, on one line and without control characters.
     pub detail: String,
 }
 
@@ -281,7 +291,7 @@ impl TaskFailure {
         match result.outcome {
             Outcome::NotStored(why) => failure(Cause::QuotaExceeded, &why),
             Outcome::Interrupted => failure(Cause::Lost, "was stopped when its agent shut down, and is not repeated"),
-            Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times"),
+            Outcome::Checkpointed(_) => failure(Cause::Lost, "was restarted too many times from its checkpoints"),
             Outcome::Exited(code) => {
                 TaskFailure { exit_code: Some(code), ..failure(Cause::Exit, &format!("exited with code {code}")) }
             }
@@ -291,7 +301,7 @@ impl TaskFailure {
                 TaskFailure { signal: Some(signal), ..failure(Cause::Signal, &detail) }
             }
             Outcome::Raised(summary) => failure(Cause::Exception, &format!("raised {summary}")),
-            Outcome::NoReturn => failure(Cause::Exit, "the worker ended before the function had returned"),
+            Outcome::NoReturn => failure(Cause::Exit, "the Python worker ended before the function had returned"),
             Outcome::Timeout => {
                 failure(Cause::Timeout, &format!("stopped at its time limit, after {}", span(result.duration_ms)))
             }
@@ -351,7 +361,8 @@ fn escaping_advice(what: &str, pattern: &str) -> String {
     format!("wrote `{pattern}`, but brackets are wildcards; declare the {what} as `{escaped}`")
 }
 
-/// Lists the files that a task wrote instead of a missing one. `written` has some of their paths, one per line.
+/// Lists the files that a task wrote instead of a missing one. `written` has some of their paths, one per line, and
+/// `count` is their total number.
 fn written_instead(written: &str, count: u32) -> String {
     let names = Vec::from_iter(written.lines().map(String::from));
     let files = DiscardedFiles { unnamed_count: count.saturating_sub(names.len() as u32), names };
@@ -416,25 +427,27 @@ impl TaskColumn {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct TaskSummary {
     pub counts: TaskProgress,
-    /// The number of tasks with each `assurance` that occurs.
+    /// For each value of `assurance` that occurs, the number of tasks that have it.
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, u64>)]
     pub by_assurance: BTreeMap<Assurance, u64>,
     /// The failed tasks, grouped by cause, with the largest group first.
     pub failures: Vec<FailureGroup>,
-    /// Up to 8 provisional failures, which differ from each other and from `failures`. Absent if there are none.
+    /// Up to 8 examples of failures that are not final yet, because a rerun on another agent is pending. Their errors
+    /// differ from each other and from those in `failures`. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub provisional_failures: Vec<AgentFailure>,
-    /// The error of each agent that the job has set aside. Absent if there are none.
+    /// One example failure for each agent that the job has set aside, which means that the agent gets none of its tasks
+    /// for a while. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<AgentFailure>,
-    /// Absent unless a command has written files that were not kept.
+    /// The files that tasks wrote, but that match no declared output and were not kept. Absent if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded: Option<DiscardedSummary>,
     /// The parameters in the order of the spec, followed by the fields in the order in which they first appear.
     pub columns: Vec<TaskColumn>,
-    /// False if the tasks have too many fields for `columns`, or the node has not been able to read all results yet.
-    /// `counts` always covers all.
+    /// Whether this summary covers everything. False if the tasks have too many fields for `columns`, or the node has
+    /// not been able to read all results yet. `counts` always covers all tasks.
     pub complete: bool,
 }
 

@@ -37,7 +37,7 @@ named! {
     pub enum LogSource {
         /// The agent that is running the task.
         Live = "live",
-        /// The task's result.
+        /// The log that was stored with the task's result.
         Stored = "stored",
         /// No log is available: the task is queued, its result is on its way, or it ended without one.
         None = "none",
@@ -62,9 +62,10 @@ named! {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LogChunk {
     pub stream: LogStream,
-    /// The attempt that printed this. Null until one has been seen.
+    /// The number of the attempt that printed these bytes. Null if no attempt of the task has been seen yet.
     pub attempt: Option<u16>,
-    /// Whether the requested offset was dropped, because it belongs to another attempt. The log then starts from 0.
+    /// Whether the requested offset was ignored, because it refers to the log of a different attempt. The chunk then
+    /// starts from offset 0.
     pub restarted: bool,
     pub source: LogSource,
     /// The number of bytes right before `offset` that were requested, but not kept because of the job's `log_limit_bytes`.
@@ -98,7 +99,8 @@ impl LogChunk {
         }
     }
 
-    /// Returns whether more bytes can be read at once.
+    /// Returns whether the program has already written bytes beyond this chunk, so that they can be requested without
+    /// waiting.
     pub fn has_more(&self) -> bool {
         self.next_offset < self.written_bytes
     }

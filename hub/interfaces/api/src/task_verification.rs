@@ -1,4 +1,4 @@
-//! The verification of a client's own program.
+//! How the results of commands and Python calls are verified, by running tasks again and comparing.
 
 use crate::set_aside::NamedAgent;
 use forge_event::named;
@@ -9,11 +9,12 @@ named! {
     /// Who may confirm a task's result.
     #[derive(ToSchema)]
     pub enum Independence {
-        /// An anchor, or an agent of another provider.
+        /// An agent of another provider, or an anchor, which is an agent that the operator trusts.
         Provider = "provider",
         /// Any other agent, because the job has only one provider.
         Machine = "machine",
-        /// The same agent. Only a job with `recheck_of` has this.
+        /// The same agent, in a second run. This applies only to a job with `recheck_of`, which rechecks an earlier
+        /// job.
         Run = "run",
         ..
     }
@@ -23,12 +24,13 @@ named! {
     /// How far a finished task's outcome can be trusted.
     #[derive(ToSchema)]
     pub enum Assurance {
-        /// Independent machines have agreed on it.
+        /// Independent machines have agreed on the task's outcome.
         Confirmed = "confirmed",
         Unchecked = "unchecked",
-        /// The task's copies differ, so it has failed.
+        /// Separate runs of the task gave different results, so the task has failed.
         Disputed = "disputed",
-        /// A machine that computed or confirmed it was later outvoted, or removed as dishonest.
+        /// The outcome is in doubt. A machine that computed or confirmed it was later removed as dishonest, or returned
+        /// a result that a majority of other machines contradicted.
         Recalled = "recalled",
         ..
     }
@@ -40,10 +42,12 @@ pub struct TaskVerification {
     /// What was checked, in one line for people to read. Null in the response to a submission.
     #[schema(example = "3 of 20 tasks confirmed by another provider; stdout not compared")]
     pub summary: Option<String>,
-    /// Null until the job has been admitted.
+    /// Which agents may confirm a task's result. Null until the job has been admitted.
     pub independence: Option<Independence>,
-    /// The agents whose results differed from a majority's with the same class of CPU. They have left the job.
+    /// The agents whose result differed from the one on which a majority of agents with the same class of CPU agreed.
+    /// These agents get no more of the job's tasks.
     pub outvoted: Vec<NamedAgent>,
-    /// Whether rows, values and files are hidden, because the job has not ended with its verification complete.
+    /// Whether the tasks' outcomes, return values and files are hidden. They stay hidden unless the job has ended with
+    /// its verification complete.
     pub withheld: bool,
 }

@@ -11,7 +11,8 @@ named! {
     pub enum FileType {
         #[default]
         File = "file",
-        /// An empty folder. Other folders follow from the paths.
+        /// An empty folder. Folders that contain something are not listed, because the paths of their entries imply
+        /// them.
         Folder = "folder",
         /// A symbolic link.
         Link = "link",
@@ -21,7 +22,7 @@ named! {
 /// A file, an empty folder or a symbolic link.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct FileEntry {
-    /// Relative to the task's folder.
+    /// The entry's path, relative to the task's folder.
     #[schema(example = "plot.png")]
     pub path: String,
     pub r#type: FileType,

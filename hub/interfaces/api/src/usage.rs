@@ -1,4 +1,4 @@
-//! What is free on a project's machines, who is using the rest, and what waits.
+//! The usage of a project's machines: which resources are free, who is using the rest, and which jobs are waiting.
 
 use crate::explain::Reason;
 use crate::readable::{counted, grouped};
@@ -7,7 +7,7 @@ use crate::schema;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What clients call the work and the files of API keys that belong to no user.
+/// The name that clients show as the owner of jobs and files whose API key belongs to no user.
 pub const NO_USER: &str = "(no user)";
 
 /// A project's machines and users. `free`, `unavailable`, `other_work` and all users' `in_use` add up to `capacity`.
@@ -20,15 +20,15 @@ pub struct ProjectUsage {
     /// The total resources of the connected agents that the API key sees.
     pub capacity: Resources,
     pub free: Resources,
-    /// What is idle on agents that take no new tasks.
+    /// The idle resources of agents that accept no new tasks.
     pub unavailable: Resources,
-    /// What other projects and the hub itself are using.
+    /// The resources that other projects and the hub itself are using.
     pub other_work: Resources,
     /// Up to 100 of the agents, those with the most free CPUs first.
     pub agents: Vec<AgentUsage>,
     /// Up to 1,000 users, ordered by the CPUs that they are using and then by their recent CPU time.
     pub users: Vec<UserUsage>,
-    /// The number of jobs that have something waiting, even if other tasks of theirs are running.
+    /// The number of jobs that are waiting, including jobs in which some tasks are running and others are queued.
     pub waiting_job_count: u64,
     /// Up to 20 groups of waiting jobs: first the caller's own, then the oldest.
     pub waiting: Vec<WaitingJobs>,
@@ -69,7 +69,7 @@ impl AgentUsage {
 /// What one user is using, and has used.
 #[derive(Clone, PartialEq, Default, Debug, Serialize, Deserialize, ToSchema)]
 pub struct UserUsage {
-    /// Null for the API keys that belong to no user.
+    /// The user's ID. Null in the entry that covers the API keys that belong to no user.
     #[schema(example = "u7")]
     pub id: Option<String>,
     pub name: String,
@@ -94,7 +94,7 @@ pub struct UserUsage {
 /// Jobs of one user that have the same requirements, and are waiting for the same reason.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WaitingJobs {
-    /// The oldest of the jobs, which `name`, `created_at` and `headline` describe.
+    /// The ID of the oldest job in this group. `name`, `created_at` and `headline` describe that job.
     #[schema(example = "j1842")]
     pub job: String,
     pub name: Option<String>,
@@ -146,7 +146,7 @@ impl Measure {
         }
     }
 
-    /// Formats this part of `resources`: `8`, `0.25` or `16 GiB`.
+    /// Formats the amount of this resource in `resources`: `8`, `0.25` or `16 GiB`.
     pub fn show(self, resources: Resources) -> String {
         match self {
             Measure::Cpus => grouped(resources.cpus.into()),
@@ -162,7 +162,8 @@ impl Measure {
 }
 
 impl ProjectUsage {
-    /// Returns the resources of which the agents have any.
+    /// Returns the kinds of resource that the connected agents have. For example, GPUs are left out if no agent has
+    /// one.
     pub fn measures(&self) -> impl Iterator<Item = Measure> {
         [Measure::Cpus, Measure::Memory, Measure::Gpus].into_iter().filter(|measure| measure.of(self.capacity) > 0.0)
     }

@@ -34,7 +34,7 @@ pub struct User {
     #[schema(example = "u9")]
     pub id: String,
     pub name: String,
-    /// Null for the holder of cluster keys.
+    /// The ID of the user's project. Null for a user whose API keys are for the whole cluster.
     pub project: Option<String>,
     #[schema(value_type = schema::UserRole)]
     pub role: UserRole,
@@ -43,7 +43,8 @@ pub struct User {
     pub state: UserState,
     /// IDs of the user's keys and invitations that still work.
     pub keys: Vec<String>,
-    /// IDs of the providers that the user allows to run their jobs in place.
+    /// IDs of the providers whose agents may run this user's jobs in place, that is, directly in the user's own folder
+    /// on a shared disk.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub providers: Vec<String>,
 }
@@ -74,7 +75,7 @@ pub fn change(body: &Value, user: UserId) -> Result<UserChanged, Vec<FieldFault>
 request! {
     /// Body of `POST /v1/invitations`.
     pub struct InvitationRequest {
-        /// The name of a new user, or of one who needs another key.
+        /// The name of a new user, or of an existing user who needs another API key.
         name: String = required(line("ben")),
         /// The role of a new user, by default `member`. An invitation cannot change an existing user's role.
         role: Option<String> = optional(Type::Enum(&ROLES)),
@@ -98,7 +99,7 @@ pub fn invitation(body: &Value, now: Timestamp) -> Result<KeyCreated, Vec<FieldF
         return Err(vec![FieldFault {
             pointer: "#/auditor".into(),
             code: "out_of_range".into(),
-            detail: "an auditor has no other role or scopes".into(),
+            detail: "an invitation for an auditor cannot also set a role or scopes".into(),
             fix: Some("remove `role` and `scopes`".into()),
         }]);
     }

@@ -1,4 +1,4 @@
-//! Blobs as local files.
+//! Uploads local files as blobs, and downloads blobs to local files.
 
 use crate::client::Client;
 use crate::download::WHOLE;
@@ -39,16 +39,19 @@ pub fn hash_file(file: &Path) -> Result<Digest> {
 /// Returns an unused path for a download that will be renamed to `file` once it is complete.
 ///
 /// # Errors
-/// Fails if that would replace something other than a regular file, such as `/dev/stdout`.
+/// Fails if `file` exists and is not a regular file, such as `/dev/stdout`, because the rename would replace it.
 pub fn partial_path(file: &Path) -> Result<PathBuf> {
     if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(Error::file(file)(std::io::Error::other("it is not a regular file; choose another name")));
+        return Err(Error::file(file)(std::io::Error::other(
+            "the download destination is not a regular file; choose another name",
+        )));
     }
     Ok(file.with_file_name(format!(".forge-{:016x}.part", rand::random::<u64>())))
 }
 
 /// Opens the partial file for a download to `file`, and returns it with its path. Its name is predictable, so that a
-/// later download can resume it. If that name is someone else's or in use, `fallback_path` is used.
+/// later download can resume it. If a file of that name belongs to another user or is locked by another download,
+/// `fallback_path` is used instead.
 fn open_partial(fallback_path: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
     let name_hash = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
     let resumable = file.with_file_name(format!(".forge-{:.16}.part", name_hash.hex()));

@@ -24,7 +24,7 @@ impl<T> Body<T> {
         Ok(Body { value: T::deserialize(&json)?, json })
     }
 
-    /// Discards the JSON.
+    /// Returns the parsed value, and discards the original JSON.
     pub fn into_inner(self) -> T {
         self.value
     }

@@ -19,11 +19,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node is preferred to the one before it only if it responds this much sooner, handshakes included.
+/// When searching for the nearest node, a node beats the one listed before it only if it responds this much sooner,
+/// handshakes included.
 const NEARER_BY: Duration = Duration::from_millis(50);
 /// How long to wait for a response before reporting a delay.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
-/// Extra time for a response that the hub sends right at the deadline.
+/// How long to keep waiting after the deadline, so that a response that the hub sends right at the deadline still
+/// arrives.
 const GRACE: Duration = Duration::from_millis(500);
 /// Request header that asks for the URLs of all nodes, and response header that lists them.
 pub(crate) const NODES: &str = "forge-nodes";
@@ -46,7 +48,8 @@ pub struct Client {
     /// For each node, the liveness check that was started last, and when.
     liveness: Mutex<HashMap<String, (Instant, LivenessCheck)>>,
     discovered: Mutex<Vec<String>>,
-    /// The configured nodes followed by the discovered ones, once the former have all failed.
+    /// The configured nodes followed by the nodes that the cluster has advertised. Set only once all configured nodes
+    /// have failed.
     widened: OnceLock<Vec<String>>,
     project: OnceLock<String>,
     wants_causes: AtomicBool,
@@ -62,7 +65,7 @@ impl Client {
     /// [`Error::Config`] if there is no node, or a URL or the CA is invalid.
     pub fn new(config: Config) -> Result<Client> {
         if config.nodes.is_empty() {
-            return Err(Error::Config("no node to connect to".into()));
+            return Err(Error::Config("no node to connect to: no hub URL is configured".into()));
         }
         for url in &config.nodes {
             reqwest::Url::parse(url).map_err(|e| Error::Config(format!("invalid URL `{url}`: {e}")))?;
@@ -97,12 +100,13 @@ impl Client {
         self.deadline.get().copied()
     }
 
-    /// Asks for the causes and hashes of events from now on. Only an auditor gets them, and they cost the hub a replay.
+    /// Makes later requests for events also ask for each event's cause and hash. Only an auditor gets these, and the
+    /// hub has to replay its log to compute them.
     pub fn ask_for_causes(&self) {
         self.wants_causes.store(true, Ordering::Relaxed);
     }
 
-    /// Makes the remaining requests in `project`, unless a project is already selected.
+    /// Makes all later requests act on `project`. Does nothing if a project is already selected.
     pub fn select_project(&self, project: &str) {
         self.project.get_or_init(|| project.into());
     }
@@ -125,7 +129,8 @@ impl Client {
         let configured = &self.config.nodes;
         let mut nodes = configured.clone();
         for url in self.discovered() {
-            // Without TLS, the key would go to whoever has that address as seen from here, which may not be the node.
+            // Skip URLs without TLS. From this machine, the address may lead to another host, which would get the API
+            // key.
             if url.starts_with("https://") && !nodes.contains(&url) {
                 nodes.push(url);
             }
@@ -135,7 +140,8 @@ impl Client {
 
     /// Stores the URLs that `node` advertises in a response, whatever its status.
     pub(crate) fn discover_nodes(&self, node: &str, response: &reqwest::Response) {
-        // The hub tells only callers that have a key. If an agent gets a list, something in between has made it up.
+        // The hub lists its nodes only to callers with an API key. A list sent to an agent, which has none, must be
+        // forged.
         if self.config.key.is_none() {
             return;
         }
@@ -155,7 +161,7 @@ impl Client {
         self.current.store(0, Ordering::Relaxed);
     }
 
-    /// Returns [`Config::idempotency_key`], or the random key that stands in for it.
+    /// Returns [`Config::idempotency_key`], or the random key that is used if none was configured.
     pub fn idempotency_key(&self) -> &str {
         &self.idempotency_key
     }
@@ -184,8 +190,8 @@ impl Client {
         async move { request.send().await.is_ok_and(|response| response.status().is_success()) }
     }
 
-    /// Returns whether a node is alive. Waiting transfers share one check, so as not to add to the load that delays
-    /// them.
+    /// Returns a future that tells whether a node answers its liveness check. All transfers that are waiting for the
+    /// node share one check, so that they do not add load to a node that is already slow.
     pub(crate) fn is_alive(&self, node: &str) -> LivenessCheck {
         let mut checks = self.liveness.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((started, check)) = checks.get(node)
@@ -198,7 +204,8 @@ impl Client {
         check
     }
 
-    /// Starts the search for the nearest node on the first call. The future resolves once that node is the current one.
+    /// Starts the search for the node with the lowest latency, unless it has already started. The future resolves when
+    /// the search has ended, and later requests go first to the node that it found.
     pub(crate) fn choose_node(&self) -> Shared<BoxFuture<'static, ()>> {
         let Config { nodes, prefers_nearest, timeouts, .. } = &self.config;
         let search = || {
@@ -231,7 +238,8 @@ impl Client {
             request = request.header("prefer", forge_api::event::WITHOUT_REPLAY);
         }
         match &self.config.key {
-            // A key that cannot be a header is left out, so that the hub reports it as missing.
+            // An API key with control characters is not a valid header value. Leave it out, and the hub reports it as
+            // missing.
             Some(key) if !key.contains(char::is_control) => request.bearer_auth(key),
             _ => request,
         }
@@ -435,13 +443,13 @@ impl Client {
     }
 }
 
-/// What a node has responded.
+/// A node's response: either a success or the problem that it reports.
 type Answer = std::result::Result<Response, Problem>;
 
-/// Returns those of the comma-separated URLs in `list` that may be sent the key.
+/// Returns those of the comma-separated node URLs in `list` to which the API key may safely be sent.
 ///
-/// Returns `None` if the request to `asked` was redirected to another origin, which has no say in where the key goes.
-/// A list that arrived over TLS never leads away from TLS.
+/// Returns `None` if the request to `asked` was redirected to another origin, because that origin must not decide where
+/// the key goes. If the list arrived over TLS, only its `https` URLs are returned.
 pub(crate) fn trusted_nodes(asked: &str, responder: &Url, list: &str) -> Option<Vec<String>> {
     if Url::parse(asked).ok()?.origin() != responder.origin() {
         return None;

@@ -11,10 +11,11 @@ pub struct Config {
     pub nodes: Vec<String>,
     /// Whether to prefer the nearest node over the order of `nodes`. Latency is measured during the first request.
     pub prefers_nearest: bool,
-    /// The only CA to trust, unless `trusts_system_roots`. Without one, the system's root certificates are used.
+    /// A CA certificate in PEM format. It is the only CA that is trusted, unless `trusts_system_roots` is set. If this
+    /// is `None`, the system's root certificates are used.
     ///
-    /// With one, an `http` URL is reached over TLS as well. A local node offers both on its port, and whoever takes that
-    /// port over must not get the API key.
+    /// If a CA is given, even an `http` URL is reached over TLS. A local node serves both protocols on one port, and
+    /// another process that takes over that port must not get the API key.
     pub ca_pem: Option<Vec<u8>>,
     /// Whether to trust the system's root certificates even if there is a CA.
     pub trusts_system_roots: bool,
@@ -26,9 +27,10 @@ pub struct Config {
     /// safely. Random by default.
     pub idempotency_key: Option<String>,
     pub timeouts: Timeouts,
-    /// A failing transfer makes this many attempts even if they outlast [`Timeouts::unreachable`], for up to two minutes.
+    /// The minimum number of attempts at a failing upload or download. They are made even if that takes longer than
+    /// [`Timeouts::unreachable`], for up to two minutes.
     pub transfer_attempts_min: usize,
-    /// Whether the hub has thousands of clients like this one, which should therefore open few connections.
+    /// Whether to open as few connections as possible. Agents set this, because a hub may have thousands of them.
     pub spares_connections: bool,
     pub observer: Option<Arc<dyn Observer>>,
 }
@@ -43,12 +45,14 @@ impl Config {
     }
 }
 
-/// How long to wait for a node. The wait of a long poll is added. The default suits a person at a terminal.
+/// How long to wait for a node. For a long poll, the time that the request asks the hub to wait is added. The defaults
+/// suit a person at a terminal.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// How long a node may stay silent during one attempt.
     pub attempt: Duration,
-    /// How long to wait before sending the same request to the next node as well, plus twice the measured delay.
+    /// How long to wait for a response before sending the same request to the next node as well. Twice the measured
+    /// response time of the connection is added to this.
     pub hedge_after: Duration,
     /// How long a request is retried when no node responds at all.
     pub unreachable: Duration,
@@ -61,7 +65,7 @@ impl Default for Timeouts {
     }
 }
 
-/// Receives notices. The same one may arrive many times.
+/// Receives the client's notices, such as retries and warnings. The same notice may arrive many times.
 pub trait Observer: Send + Sync {
     fn notice(&self, notice: Notice<'_>);
 }

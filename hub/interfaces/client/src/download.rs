@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The range of everything that a path serves.
+/// The byte range that requests a whole file, whatever its size.
 pub const WHOLE: Range<u64> = 0..u64::MAX;
 /// Minimum size of a piece of a parallel download. A piece stays in memory until the earlier ones have arrived.
 const PIECE_BYTES_MIN: u64 = 64 << 10;
@@ -33,7 +33,8 @@ pub enum Caches {
 }
 
 impl Client {
-    /// Passes a range of what `path` serves to `sink`, and returns its size. The range is cut off at the end.
+    /// Downloads a byte range of the file at `path` into `sink`, and returns the number of bytes. A range that extends
+    /// past the end of the file is shortened.
     ///
     /// The caller has to verify the bytes. If they are wrong, see [`Client::avoid_store`] and
     /// [`Client::receive_with`].
@@ -123,7 +124,8 @@ impl Piece {
         Piece { until: rest.end, rest, is_measured, caches }
     }
 
-    /// Downloads into memory, which `permit` accounts for.
+    /// Downloads the piece into memory. `permit` reserves that memory, and is returned with the bytes so that the
+    /// caller holds it until they are delivered.
     async fn buffer<P>(self, client: &Client, path: &str, permit: P) -> Result<(Vec<u8>, P)> {
         let mut buffer = Vec::with_capacity((self.rest.end - self.rest.start) as usize);
         let append: Sink<'_> = &mut |chunk| {

@@ -5,7 +5,7 @@ use forge_api::{Code, Problem};
 use forge_event::Digest;
 use std::path::{Path, PathBuf};
 
-/// Timeout for the body of an error response, which is a few packets.
+/// Timeout for reading the body of an error response, which is only a few packets long.
 const PROBLEM_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// The result of a call.

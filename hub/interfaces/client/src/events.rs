@@ -40,7 +40,7 @@ impl Frame {
 pub struct EventStream {
     chunks: ByteStream,
     unread: Bytes,
-    /// The start of the next frame.
+    /// The bytes of the next frame that have been received so far.
     partial: Vec<u8>,
 }
 
@@ -70,7 +70,7 @@ impl EventStream {
                 return Ok(Some(frame));
             }
         }
-        Err(Error::InvalidResponse(format!("an event exceeds {FRAME_BYTES_MAX} bytes")))
+        Err(Error::InvalidResponse(format!("an event exceeds {FRAME_BYTES_MAX} bytes, the limit for an event stream")))
     }
 }
 

@@ -10,11 +10,11 @@ pub const TIMEOUT_CAUSE: &str = "timed out";
 /// The errors from all attempts at a request that has not succeeded.
 #[derive(Debug, Default)]
 pub struct FailedAttempts {
-    /// The most informative problem so far.
+    /// The most informative error response that any node has sent so far.
     pub problem: Option<Problem>,
     /// The latest connection error of each unresponsive node, by URL.
     pub no_response: BTreeMap<String, String>,
-    /// Whether any attempt may have been applied.
+    /// Whether the hub may have applied the request, although the client got no confirmation.
     pub is_outcome_unknown: bool,
     /// The client's idempotency key, if it makes repeating a write with an unknown outcome safe.
     pub idempotency_key: Option<String>,
@@ -73,7 +73,8 @@ impl FailedAttempts {
         if parts.is_empty() { None } else { Some(parts.join(": ")) }
     }
 
-    /// Returns a node whose URL or certificate is wrong, unless another has responded.
+    /// Returns a node whose URL or certificate is wrong, and the mistake. Returns `None` if there is no such node, or
+    /// if any node has sent an error response.
     pub fn misconfiguration(&self) -> Option<(&str, Misconfiguration)> {
         if self.problem.is_some() {
             return None;
@@ -81,7 +82,8 @@ impl FailedAttempts {
         self.no_response.iter().find_map(|(url, cause)| Some((&**url, Misconfiguration::of(cause)?)))
     }
 
-    /// Returns whether a node has reported that there is no leader, or most are down and the rest timed out.
+    /// Returns whether the cluster seems to have no leader: either a node has reported that, or most nodes are down and
+    /// the rest have timed out.
     pub fn is_leaderless(&self) -> bool {
         match &self.problem {
             Some(problem) => problem.code == Code::NoLeader && !names_leader(problem),

@@ -1,7 +1,8 @@
 //! A client's connections, and what they reveal about the network: its delay and its bandwidth.
 //!
-//! Small requests share one HTTP/2 connection. Files go over a pool of HTTP/1.1 connections, because one TCP connection
-//! fills neither a long link, where its buffer limits it, nor a lossy one, where its congestion window does.
+//! Small requests share one HTTP/2 connection. Files go over a pool of HTTP/1.1 connections, because a single TCP
+//! connection often cannot use the whole bandwidth: on a high-latency link its buffer size limits it, and on a lossy
+//! link its congestion window does.
 
 use crate::config::Config;
 use crate::error::{Error, Result, cause_of};
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// A connection has stalled if nothing has moved for this long.
+/// A connection has stalled if no data has been sent or received for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a node that has not responded yet is asked whether it is alive.
 pub const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,12 +26,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long downloads bypass the object store after it has failed.
 const STORE_PAUSE: Duration = Duration::from_secs(600);
-/// A body of up to this size is small. The shared connection carries no more than this at a time.
+/// The largest body that counts as small. By default, the shared HTTP/2 connection carries at most this many bytes of
+/// bodies at a time.
 pub const SMALL_BYTES_MAX: u64 = 32 << 10;
-/// With [`Config::spares_connections`], the shared connection carries bodies of up to this size, and this many of them.
+/// With [`Config::spares_connections`], the shared HTTP/2 connection carries bodies of up to this size, and has room
+/// for `SPARED_BODIES_MAX` of them at a time.
 const SPARED_BYTES_MAX: u64 = 128 << 10;
 const SPARED_BODIES_MAX: u64 = 16;
-/// After a backlog of this length, it carries none for a while. With packet loss, one connection is too slow.
+/// If the shared connection has been busy with bodies for this long without a break, bodies use the connection pool for
+/// `SPARED_PAUSE`. Such a backlog arises when packet loss makes a single connection too slow.
 const SPARED_BACKLOG_MAX: Duration = Duration::from_secs(2);
 const SPARED_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum numbers of pooled connections in use. Small bodies have their own, so that they never wait for large ones.
@@ -39,9 +43,10 @@ pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
 const UPLOAD_CONNECTIONS_MAX: usize = 8;
 /// Minimum latency at which transfers use several connections. Below it, one connection saturates the link.
 const LONG_DELAY_MIN: Duration = Duration::from_millis(20);
-/// The latency estimate at most doubles in this time, however many responses are late, because a busy hub is late too.
+/// The latency estimate can at most double within this time, however many responses are slow. It rises slowly because a
+/// slow response may be due to a busy hub rather than to the network.
 const DELAY_HOLD: Duration = Duration::from_secs(10);
-/// The bandwidth is updated after this much time or data.
+/// The bandwidth estimate is updated after this much download time, or after `SAMPLE_BYTES`, whichever comes first.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
 const SAMPLE_BYTES: u64 = 32 << 20;
 
@@ -50,14 +55,16 @@ pub struct Link {
     pub shared: reqwest::Client,
     pool: reqwest::Client,
     store: OnceLock<Option<reqwest::Client>>,
-    /// The largest body that may use the shared connection, and the room that is left on it.
+    /// The largest body that may use the shared connection. `shared_bytes` has one permit for each further byte that
+    /// the connection may carry at the moment.
     shared_body_bytes_max: u64,
     shared_bytes: Semaphore,
     spares_connections: bool,
     small: Semaphore,
     pub downloads: Semaphore,
     pub uploads: Semaphore,
-    /// Limits the pieces in memory, including those that wait for an earlier one.
+    /// Limits how many pieces of parallel downloads are in memory, including finished pieces that wait for an earlier
+    /// piece.
     pub pieces: Semaphore,
     observations: Mutex<Observations>,
 }
@@ -73,7 +80,8 @@ struct Observations {
     /// The size and duration of the current sample of the bandwidth.
     sample_bytes: u64,
     sample_time: Duration,
-    /// The end of the last wait that was added to a sample.
+    /// The end of the last interval that was added to `sample_time`, so that overlapping downloads count their time
+    /// only once.
     counted_until: Option<Instant>,
     has_used_store: bool,
     store_failed_at: Option<Instant>,
@@ -146,7 +154,8 @@ impl Link {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a connection for a body of this size. A large one counts against `large_connections`.
+    /// Waits until a connection is available for a body of this size, and returns the HTTP client to use with a permit
+    /// to hold during the transfer. A large body takes its permit from `large_connections`.
     pub async fn connection<'l>(
         &'l self,
         bytes: u64,
@@ -177,12 +186,13 @@ impl Link {
         observations.shared_behind_at.is_some_and(|at| at.elapsed() < SPARED_PAUSE)
     }
 
-    /// Returns the time of the quickest recent response.
+    /// Returns the estimated latency to the hub, which is the time of the quickest recent response. Returns `None`
+    /// before the first response.
     pub fn delay(&self) -> Option<Duration> {
         self.observations().delay
     }
 
-    /// Returns whether it takes several connections to fill the link.
+    /// Returns whether the latency is so high that a transfer needs several connections to use the whole bandwidth.
     pub fn is_long(&self) -> bool {
         self.delay() >= Some(LONG_DELAY_MIN)
     }
@@ -230,7 +240,8 @@ impl Link {
         self.store.get_or_init(|| builder().connect_timeout(STORE_CONNECT_TIMEOUT).http1_only().build().ok()).as_ref()
     }
 
-    /// Has the hub serve the next downloads itself. Returns whether any came from the store.
+    /// Makes downloads bypass the object store for `STORE_PAUSE`, so that the hub serves them itself. Returns whether
+    /// any earlier download has used the object store.
     pub fn avoid_store(&self) -> bool {
         let mut observations = self.observations();
         observations.store_failed_at = Some(Instant::now());

@@ -1,5 +1,6 @@
-//! Waiting through outages. A new command to an unreachable hub fails quickly, but one whose job the hub has accepted
-//! outlasts any outage. Requests and transfers both ask here whether to try again.
+//! Decides whether a call keeps retrying while the hub is unreachable. A CLI command that has not reached the hub yet
+//! fails quickly, but once the hub has accepted its job, the command waits through any outage. Buffered requests and
+//! file transfers both use this module.
 
 use crate::{Client, Notice};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,7 @@ pub enum RetryPolicy {
     Limited,
     /// Becomes [`RetryPolicy::Unlimited`] once a call has succeeded, or a write may have.
     OnceAccepted,
-    /// Only [`Client::set_timeout`] ends the wait.
+    /// Calls retry transient failures indefinitely, or until the deadline from [`Client::set_timeout`].
     Unlimited,
 }
 
@@ -27,7 +28,8 @@ pub(crate) struct Outage(Mutex<State>);
 #[derive(Default)]
 struct State {
     retry_policy: RetryPolicy,
-    /// The number of calls that have been failing for a while. Only the first one reports that.
+    /// The number of calls that have been failing for at least `REPORTED_AFTER`. Only the first of them reports the
+    /// outage.
     waiting_count: usize,
 }
 
@@ -36,7 +38,8 @@ impl Outage {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that the hub has accepted a call, or may have.
+    /// Records that the hub has accepted a call, or may have. Under `RetryPolicy::OnceAccepted`, calls wait through
+    /// outages from then on.
     pub fn accepted(&self) {
         let mut state = self.state();
         if state.retry_policy == RetryPolicy::OnceAccepted {
@@ -57,7 +60,7 @@ impl Client {
     }
 }
 
-/// One call's wait for the hub.
+/// Tracks how long one call has been failing, in order to decide whether it retries and when the outage is reported.
 pub(crate) struct Wait<'a> {
     client: &'a Client,
     first_failure: Option<Instant>,

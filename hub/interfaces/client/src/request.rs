@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// How long a request is retried by default.
 const RETRY_FOR: Duration = Duration::from_secs(30);
-/// How long the hub may hold the deletion of a job, until its last results are signed or voided.
+/// How long the hub may delay its response to the deletion of a job, while it waits for the job's last results to be
+/// signed by their agents or voided.
 const SETTLE_WAIT: Duration = Duration::from_secs(25);
 
 /// A request that can be sent to any node.
@@ -26,7 +27,8 @@ pub struct Request {
     pub wait: Duration,
     /// ETag of the version that a PUT replaces.
     pub if_match: Option<String>,
-    /// Replaces the client's next idempotency key, for a write that must not depend on earlier ones.
+    /// An idempotency key for this request. By default, the key is derived from the number of writes that the client
+    /// has made. Set this if the key must not depend on that number.
     pub idempotency_key: Option<String>,
     /// How long to retry on transient errors.
     pub retry_for: Duration,
@@ -98,7 +100,8 @@ impl Response {
         serde_json::from_slice(&self.bytes).map_err(|error| self.invalid(&error))
     }
 
-    /// Returns the error for a body that cannot be read, with both versions if they differ.
+    /// Returns the error for a response body that cannot be parsed. If the client and the hub have different versions,
+    /// the error names both.
     fn invalid(&self, error: &serde_json::Error) -> Error {
         Error::InvalidResponse(match self.hub_version().filter(|hub| *hub != Version::CURRENT) {
             Some(hub) => format!("{error}; {}", compatibility::advice(Version::CURRENT, hub)),

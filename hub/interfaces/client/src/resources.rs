@@ -1,4 +1,4 @@
-//! Calls with the types of `forge-api`.
+//! Client methods that send and return the request and response types of `forge-api`.
 
 use crate::body::Body;
 use crate::client::Client;
@@ -83,7 +83,7 @@ impl Client {
         self.send(Request { method: Method::PUT, ..Request::get(path) }).await.map(drop)
     }
 
-    /// Confirms that an agent, which names the key's user as its owner, is theirs.
+    /// Confirms that the API key's user owns an agent. The agent must already name that user as its owner.
     ///
     /// # Errors
     /// If the hub rejects the request, or no node responds in time.

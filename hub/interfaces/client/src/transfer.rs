@@ -1,5 +1,5 @@
-//! Streaming requests. Unlike other requests they are not hedged, go to one node at a time, and fail only if they
-//! stall.
+//! Streaming requests, such as uploads and downloads. Unlike buffered requests, they go to only one node at a time, and
+//! they time out only if they stall.
 
 use crate::client::{Client, NODES};
 use crate::error::{Error, Result, cause_of, problem_of};
@@ -15,16 +15,18 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The mean pause after a failure, and how often it doubles while a node keeps saying that it is too busy.
+/// The mean pause before a failed transfer is retried. It doubles up to `DOUBLINGS_MAX` times while a node keeps saying
+/// that it is too busy.
 const BACKOFF: Duration = Duration::from_millis(500);
 const DOUBLINGS_MAX: usize = 4;
-/// How long a transfer is retried if it has made progress or been told to wait. That outlasts a change of network, and
-/// the time that a node takes to notice a broken upload.
+/// How long a transfer is retried if it has made progress, or a node has told it to wait. This is long enough for the
+/// computer to switch networks, and for a node to notice that an earlier upload has broken off.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// How long a node that is alive may take to copy a file to or from its peers.
+/// How long to wait for a response from a node that still passes liveness checks. It is long because the node may first
+/// have to copy a large file to or from other nodes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
-/// The attempts to transfer one resource.
+/// The retry state of one upload, download or stream: which node it uses, and how it has failed so far.
 pub(crate) struct Transfer<'a> {
     pub client: &'a Client,
     path: &'a str,
@@ -101,7 +103,7 @@ impl<'a> Transfer<'a> {
         Ok(response)
     }
 
-    /// Like [`Transfer::send`], for a request without a body, which measures the delay.
+    /// Like [`Transfer::send`], for a request without a body. The response time is used to update the latency estimate.
     ///
     /// # Errors
     /// If the connection fails or stalls before a response arrives.
@@ -116,7 +118,9 @@ impl<'a> Transfer<'a> {
         Error::Unavailable(failed.into())
     }
 
-    /// Records progress. `invested` is the time that switching nodes would lose, if only this node has the data so far.
+    /// Records that the transfer has made progress, which resets its count of failures. `invested` is the time spent on
+    /// sending data that only the current node has. The transfer stays with that node for as long, up to a minute, even
+    /// if attempts fail.
     pub fn progress(&mut self, invested: Duration) {
         self.has_progressed = true;
         self.failures = None;
@@ -137,7 +141,7 @@ impl<'a> Transfer<'a> {
             _ => (false, false),
         };
         if matches!(&error, Error::Problem(problem) if problem.code == Code::StorageDegraded || names_leader(problem)) {
-            // The trouble is this node's own, and may last, so what the node has received is not worth waiting for.
+            // The problem is specific to this node and may last, so switch nodes even if that loses a partial upload.
             self.stay_until = Instant::now();
         }
         let was_interrupted = self.has_progressed && !matches!(error, Error::Problem(_));

@@ -65,7 +65,7 @@ impl Upload {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Keep {
     UntilDeleted,
-    /// As long as the jobs that use it.
+    /// The hub keeps the upload only as long as it keeps a job that uses it.
     #[default]
     WithJobs,
 }
@@ -81,7 +81,8 @@ pub struct UploadOptions<'a> {
 }
 
 impl Client {
-    /// Uploads a blob to its `path`, which may be a signed URL. What the node already has of a large one is not sent again.
+    /// Uploads a blob to its `path`, which may be a signed URL. If the node already has part of a large blob, only the
+    /// rest is sent.
     pub fn put<'a>(
         &'a self,
         path: &'a str,
@@ -151,7 +152,8 @@ impl Uploading<'_> {
             self.offset(Some(part), range.end - range.start)
         });
         let offsets = try_join_all(questions).await?;
-        // These responses have measured the delay again. The first may have waited for a handshake or a busy node.
+        // These requests have measured the latency again. The first measurement may have been too high because of a
+        // handshake or a busy node, so check whether splitting is still worthwhile.
         if !link.is_long() && offsets.iter().all(|offset| *offset == Some(0)) {
             self.is_split = Some(false);
             return self.send(None, 0..bytes, 0).await;

@@ -1,8 +1,9 @@
 //! The agent's half of worker affinity. A worker is a process that stays alive between the tasks of a job. When one
 //! becomes idle, its CPU goes to the same job's next task if possible, so that the worker is reused.
 //!
-//! The hub decides how many leases each job has, but prefetched ones wait in one queue. In order of arrival, they would
-//! keep evicting each other's workers. A shard is only ever held back while its own job is running, so none starves.
+//! The hub decides how many leases each job has. Leases that it assigns before a CPU is free (*prefetched* leases) all
+//! wait in one queue on the agent. If they started in order of arrival, tasks of different jobs would keep evicting
+//! each other's workers. A shard is only ever held back while its own job is running, so no job starves.
 
 use crate::{Assign, RunQueue};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -15,7 +16,7 @@ const HOLD_TIME: Duration = Duration::from_millis(750);
 /// Starts and finishes the shards of a [`RunQueue`]. Times are measured from any fixed instant.
 #[derive(Debug, Default)]
 pub struct Affinity {
-    /// The resources of the running shards that will leave a worker behind.
+    /// The resources of each running shard whose worker process will stay alive after the shard ends.
     running: BTreeMap<LeaseId, Resources>,
     /// CPUs kept free for the jobs of idle workers, oldest first. Together they fit into the queue's free resources.
     holds: VecDeque<Hold>,
@@ -30,7 +31,8 @@ struct Hold {
 }
 
 impl Affinity {
-    /// Like [`RunQueue::start_next`]. `leaves_worker` says whether a shard's process stays warm after it.
+    /// Like [`RunQueue::start_next`], but may prefer a shard that can reuse an idle worker process. `leaves_worker`
+    /// says whether a shard's process stays alive after the shard ends.
     pub fn start_next(
         &mut self,
         queue: &mut RunQueue,
@@ -56,7 +58,8 @@ impl Affinity {
         Some(assign)
     }
 
-    /// Like [`RunQueue::finish`].
+    /// Like [`RunQueue::finish`]. If the shard leaves an idle worker process, its resources are briefly reserved for
+    /// the same job's next task.
     pub fn finish(&mut self, queue: &mut RunQueue, lease: LeaseId, now: Duration) {
         queue.finish(lease);
         if let Some(resources) = self.running.remove(&lease) {
@@ -74,11 +77,13 @@ impl Affinity {
         self.holds.iter().fold(Resources::NONE, |sum, hold| sum.plus(hold.resources))
     }
 
-    /// Returns the position of the waiting shard that goes next, or `None` if the free CPUs are being held.
+    /// Returns the queue position of the shard to start next. Returns `None` if nothing is waiting, or if the free CPUs
+    /// are reserved for idle workers that no waiting shard can use.
     fn choose(&self, queue: &RunQueue) -> Option<usize> {
         let has_worker = |assign: &Assign| self.holds.iter().any(|hold| hold.job == assign.lease.job);
         let first = queue.waiting().next()?;
-        // No warm worker has to go if the first shard fits beside what they hold, not counting their CPUs.
+        // No idle worker has to be evicted if the first shard fits beside the memory, GPUs and disk space that idle
+        // workers hold.
         let evicts_nothing = queue.free().covers(first.resources.plus(Resources { cpus: 0, ..self.held() }));
         if evicts_nothing || has_worker(first) || !is_prefetched(first) {
             return Some(0);

@@ -14,7 +14,8 @@ use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode,
 /// How an attempt ended on the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AttemptOutcome {
-    /// `attachment` has the logs, files and values of a task that has not uploaded them, and is otherwise empty.
+    /// The attempt produced a result. `attachment` holds a task's small logs, files and values, if they are sent with
+    /// the result instead of being uploaded. It is otherwise empty.
     Result { digest: Digest, bytes: Vec<u8>, attachment: Vec<u8> },
     Failed {
         code: FailureCode,
@@ -30,7 +31,8 @@ impl AttemptOutcome {
         AttemptOutcome::with_attachment(bytes, Vec::new())
     }
 
-    /// Like [`AttemptOutcome::of`], for a result whose slices refer to `attachment`.
+    /// Like [`AttemptOutcome::of`], for a task result whose logs, files and values are in `attachment`. The result
+    /// refers to them by byte range.
     pub fn with_attachment(bytes: Vec<u8>, attachment: Vec<u8>) -> AttemptOutcome {
         AttemptOutcome::Result { digest: Digest::of(&bytes), bytes, attachment }
     }
@@ -49,7 +51,8 @@ impl AttemptOutcome {
     }
 }
 
-/// A lease that is neither cancelled nor acknowledged.
+/// A lease that the agent still holds: the hub has neither cancelled it nor acknowledged its outcome. `question` is the
+/// digest of its assignment.
 #[derive(Clone, Debug)]
 struct Held {
     question: Digest,
@@ -57,7 +60,8 @@ struct Held {
     outcome: Option<AttemptOutcome>,
 }
 
-/// What an acknowledged result adds to the chain.
+/// One entry of the agent's hash chain of results: the lease, the digest of its assignment (`question`), and the digest
+/// of its result.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     lease: LeaseId,
@@ -76,7 +80,7 @@ pub enum AssignAction {
     SendOutcome,
 }
 
-/// A chain position that the agent must now sign and send to the hub.
+/// The position in the agent's hash chain of results that the agent must sign now, and send to the hub.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SignatureDue {
     /// The last position of the agent's result chain that the signature covers.
@@ -91,9 +95,12 @@ pub enum ChainFault {
     /// The chains differ at the same position, or the hub's is shorter.
     #[error("the hub's result chain (position {hub_position}) does not extend this agent's (position {own_position})")]
     Differs { own_position: u64, hub_position: u64 },
-    #[error("the hub assigned position {position} to {lease}, but that position is already taken")]
+    #[error(
+        "the hub recorded the result of {lease} at position {position} of this agent's result chain, but that position \
+         is already taken"
+    )]
     PositionTaken { lease: LeaseId, position: u64 },
-    #[error("the hub acknowledged {lease}, which was never delivered")]
+    #[error("the hub acknowledged a result for {lease}, which this agent never delivered")]
     NeverDelivered { lease: LeaseId },
 }
 
@@ -129,9 +136,11 @@ pub struct AgentSession {
     /// Results acknowledged out of order, waiting for earlier positions.
     early: BTreeMap<u64, Link>,
     held: BTreeMap<LeaseId, Held>,
-    /// The stopped tasks that may deliver a checkpoint, until their salvaged results are acknowledged.
+    /// The stopped tasks that may still deliver a checkpoint. Each stays here until the hub acknowledges its final
+    /// upload.
     saving: BTreeSet<LeaseId>,
-    /// The unacknowledged results that say where the logs and checkpoints of stopped tasks are.
+    /// The final uploads of stopped tasks that the hub has not acknowledged yet. Each is a result that says where the
+    /// task's logs and checkpoint are.
     salvaged: BTreeMap<LeaseId, Vec<u8>>,
     /// The keys of `salvaged` that this session has yet to send.
     unsent_salvages: BTreeSet<LeaseId>,
@@ -141,7 +150,8 @@ pub struct AgentSession {
     had_session: bool,
     up: bool,
     signed_upto: u64,
-    /// The newest job that has an acknowledged result, or that needs no prompt signature.
+    /// The highest job ID for which a result has been acknowledged, or `skip_prompt_signature` has been called. The
+    /// first result of a job with a higher ID sets `signs_promptly`.
     newest_job: JobId,
     /// Whether the agent will sign as soon as it runs out of leases of `newest_job`. It does so only once per job, so a
     /// small job finishes without delay, and a large one does not cost a signature per result.
@@ -188,7 +198,8 @@ impl AgentSession {
         AgentSession { crashed, ..self }
     }
 
-    /// Sets the incarnation and epoch of the agent's last session, which lets the hub detect copies of the agent.
+    /// Sets the cluster's incarnation and the agent's epoch (its count of sessions) as of the agent's last session.
+    /// With these, the hub can detect an agent that runs from an outdated copy of its state.
     pub fn after_session(self, incarnation: EventIndex, epoch: Epoch) -> Self {
         AgentSession { incarnation, epoch: Some(epoch), ..self }
     }
@@ -325,13 +336,15 @@ impl AgentSession {
         self.up = false;
     }
 
-    /// Notes that a job finishes without waiting for signatures, as one with tasks does. A prompt signature would only
-    /// take a commit ahead of those that its client is waiting for.
+    /// Records that a job can finish without waiting for signatures, as a job with tasks can, so that the agent does
+    /// not sign early for that job. An early signature would need a commit of its own, and delay the commits that the
+    /// job's client is waiting for.
     pub fn skip_prompt_signature(&mut self, job: JobId) {
         self.newest_job = self.newest_job.max(job);
     }
 
-    /// Handles an assignment with this [question](crate::Assign::question). One that is repeated keeps its first.
+    /// Handles an assignment, whose [digest](crate::Assign::question) is `question`, and returns what the agent should
+    /// do. If the same lease is assigned again, the digest of its first assignment is kept.
     pub fn handle_assign(&mut self, lease: LeaseId, question: Digest) -> AssignAction {
         match self.held.get(&lease) {
             Some(Held { outcome: None, .. }) => AssignAction::AlreadyRunning,
@@ -354,7 +367,7 @@ impl AgentSession {
         }
     }
 
-    /// Returns the question of a lease that is held.
+    /// Returns the digest of a lease's assignment, or `None` if the agent does not hold the lease.
     pub fn question(&self, lease: LeaseId) -> Option<Digest> {
         Some(self.held.get(&lease)?.question)
     }
@@ -400,7 +413,7 @@ impl AgentSession {
         self.held.remove(&lease).is_some()
     }
 
-    /// Notes that a stopped task may save a checkpoint.
+    /// Records that a stopped task may still save a checkpoint, so that the agent keeps telling the hub to wait for it.
     pub fn handle_saving(&mut self, lease: LeaseId) {
         self.saving.insert(lease);
     }
@@ -410,24 +423,25 @@ impl AgentSession {
         self.saving.iter().copied()
     }
 
-    /// Keeps the salvaged result of a stopped task until it is acknowledged.
+    /// Keeps the final upload of a stopped task, which says where its logs and checkpoint are, until the hub
+    /// acknowledges it.
     pub fn handle_salvaged(&mut self, lease: LeaseId, result: Vec<u8>) {
         self.salvaged.insert(lease, result);
         self.unsent_salvages.insert(lease);
     }
 
-    /// Returns the leases whose salvaged results have not been acknowledged.
+    /// Returns the leases of the stopped tasks whose final uploads the hub has not acknowledged yet.
     pub fn salvages(&self) -> impl Iterator<Item = LeaseId> {
         self.salvaged.keys().copied()
     }
 
-    /// Returns the next salvaged result to send. Each is sent once per session.
+    /// Returns the next final upload of a stopped task that has to be sent to the hub. Each is sent once per session.
     pub fn poll_salvage(&mut self) -> Option<(LeaseId, Vec<u8>)> {
         let lease = self.unsent_salvages.pop_first()?;
         Some((lease, self.salvaged[&lease].clone()))
     }
 
-    /// Handles a salvaged result's acknowledgement.
+    /// Handles the hub's acknowledgement of a stopped task's final upload, which the agent can then forget.
     pub fn handle_salvage_ack(&mut self, lease: LeaseId) {
         self.saving.remove(&lease);
         self.salvaged.remove(&lease);
@@ -457,13 +471,15 @@ impl AgentSession {
         self.held.range(first..).next().is_some_and(|(lease, _)| lease.job == job)
     }
 
-    /// Returns the signature that is due, if any.
+    /// Returns the position and hash of the result chain if the agent should sign them now, and records them as signed.
+    /// Returns `None` if no signature is due.
     pub fn poll_signature(&mut self, now: Now) -> Option<SignatureDue> {
         if now < self.signature_time()? {
             return None;
         }
         self.signed_upto = self.position;
-        // A new job gets one prompt signature, when the agent runs out of its leases. If it has, this is that one.
+        // Each new job gets one early signature, when the agent has no more of its leases. If that is the case now,
+        // this signature counts as the early one.
         self.signs_promptly &= self.holds_lease_of(self.newest_job);
         self.unsigned = None;
         Some(SignatureDue { upto: self.position, head: self.chain })

@@ -82,8 +82,8 @@ impl BlockHasher {
     }
 }
 
-/// Returns the digest of the blob with these blocks, or `None` if there are fewer than two. Such a blob is downloaded
-/// whole.
+/// Combines the hashes of all blocks of a blob into the blob's digest. Returns `None` if there are fewer than two
+/// blocks; such a small blob is downloaded and verified as a whole.
 pub fn digest_of(hashes: &[BlockHash]) -> Option<Digest> {
     let (left, right) = children(hashes)?;
     Some(Digest(merge_subtrees_root(&left, &right, Mode::Hash).into()))

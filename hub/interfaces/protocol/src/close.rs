@@ -12,7 +12,7 @@ pub enum CloseCode {
     Unknown = 2,
     /// A newer session of the same agent replaced this one. Do not reconnect.
     Superseded = 3,
-    /// The session was ended in the log because its node was considered lost. Reconnect.
+    /// The hub has ended this session, because it considered the session's node lost. The agent should reconnect.
     Rejoin = 4,
     /// The sender is shutting down. An agent connects to another node; a node reassigns the agent's shards at once.
     GoingAway = 5,
@@ -20,15 +20,18 @@ pub enum CloseCode {
     Unavailable = 6,
     /// On a stream: the attempt was cancelled.
     Cancelled = 7,
-    /// The hub's result chain differs from the agent's.
+    /// The hub's hash chain of this agent's results differs from the agent's own.
     ChainFault = 8,
     /// The agent was removed from the cluster, and the reason phrase says why. Do not reconnect.
     Removed = 9,
-    /// The agent is an outdated copy of one that is connected. Retry briefly, in case that session is about to time out.
+    /// Another agent with the same identity and newer state is connected. Retry for a short while, in case the other
+    /// session is about to time out.
     Duplicate = 10,
-    /// The agent's capabilities would exceed its provider's limit on agent classes. Back off, then retry.
+    /// The agent's capabilities differ from those of its provider's other agents, and the provider has reached its
+    /// limit on such distinct classes. Back off, then retry.
     TooManyClasses = 11,
-    /// The two sides have no format in common, and the reason phrase names both releases. This number is frozen.
+    /// The agent and the hub have no protocol format in common, and the reason phrase names both releases. The number
+    /// of this code must never change.
     Incompatible = 12,
 }
 
@@ -50,7 +53,8 @@ impl CloseCode {
         CloseCode::Incompatible,
     ];
 
-    /// Returns `None` for an unknown number, which should be treated as [`CloseCode::Unavailable`].
+    /// Returns the close code with this number on the wire, or `None` for an unknown number, which should be treated as
+    /// [`CloseCode::Unavailable`].
     pub fn from_number(number: u64) -> Option<CloseCode> {
         CloseCode::ALL.into_iter().find(|c| u64::from(c.number()) == number)
     }

@@ -6,7 +6,8 @@ use forge_event::codec::{DecodeError, FRAME_HEADER_BYTES, frame_in_place, unfram
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Version byte of every frame. It is frozen: the [`crate::Greeting`] says which messages the frames contain.
+/// The version byte of every frame. It never changes, because the [`crate::Greeting`] determines which version of the
+/// messages the frames contain.
 pub const FRAME_VERSION: u8 = 1;
 const PAYLOAD_BYTES_MAX: usize = FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
 

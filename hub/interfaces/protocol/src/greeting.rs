@@ -1,4 +1,5 @@
-//! The first frame of a session or an enrolment. Its encoding is frozen, so any two releases can tell whether they match.
+//! The first frame of a session or an enrolment. Its encoding never changes, so that any two releases can tell whether
+//! they are compatible.
 
 use crate::frame;
 use crate::message::AgentToHub;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum length of [`Greeting::release`].
 const RELEASE_BYTES_MAX: usize = 48;
 
-/// A build, and the cluster formats whose agent protocol it speaks.
+/// The sender's release, and the range of cluster format versions whose agent protocol it supports.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Greeting {
     pub release: String,
@@ -37,7 +38,7 @@ impl Greeting {
         bytes
     }
 
-    /// Returns whether the range has a format, and the release is safe to record and display.
+    /// Returns whether the range of formats is not empty, and the release name is safe to record and display.
     pub fn is_valid(&self) -> bool {
         self.format_min <= self.format_max
             && (1..=RELEASE_BYTES_MAX).contains(&self.release.len())

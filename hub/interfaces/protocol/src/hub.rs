@@ -21,9 +21,10 @@ pub struct Delivery {
     pub digest: Digest,
     pub bytes: Vec<u8>,
     pub checks: Checks,
-    /// Where the node has stored the result's attachment, if it has one.
+    /// Where the node has stored the small logs and files that arrived with the result. `None` if there were none.
     pub place: Option<Place>,
-    /// The question that the agent says it has answered. The node has compared it with its own.
+    /// The digest of the assignment that the agent says it has computed. The node has already compared it with the
+    /// digest of the assignment that it sent.
     pub question: Option<Digest>,
 }
 
@@ -43,7 +44,7 @@ pub enum Submission {
         /// The agent's error output, or the problem that the hub detected.
         log: String,
     },
-    /// The result of a stopped task, which has yet to be checked.
+    /// The final upload of a stopped task, which says where its logs and checkpoint are. It has not been validated yet.
     Salvaged {
         lease: LeaseId,
         result: Vec<u8>,
@@ -111,7 +112,7 @@ pub struct HubSession {
     /// Total size of the results waiting for the leader.
     held_bytes: usize,
     others: VecDeque<Submission>,
-    /// The ended leases whose salvaged results are waiting for the leader.
+    /// The leases of the stopped tasks whose final uploads are waiting for the leader's reply.
     salvages: BTreeSet<LeaseId>,
     signature: Option<Signature>,
     /// The agent has asked to drain. Repeated requests are ignored.
@@ -209,7 +210,8 @@ impl HubSession {
         }
     }
 
-    /// Handles the result of a stopped task that the hub still expects. Repetitions are ignored until it is answered.
+    /// Handles the final upload of a stopped task, which the hub must still be expecting. Repetitions are ignored until
+    /// the leader has replied.
     pub fn handle_salvaged(&mut self, lease: LeaseId, result: Vec<u8>) {
         if self.salvages.insert(lease) {
             self.others.push_back(Submission::Salvaged { lease, result });

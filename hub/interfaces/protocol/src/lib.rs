@@ -37,7 +37,8 @@ pub const ALPN_AGENT: &[u8] = b"forge-agent/1";
 pub const ALPN_ENROL: &[u8] = b"forge-enrol/1";
 /// The ALPN identifier for an agent's status query.
 pub const ALPN_STATUS: &[u8] = b"forge-status/1";
-/// The path on a node's REST port at which a WebSocket carries the datagrams of one connection.
+/// The path of the WebSocket tunnel on a node's REST port. An agent that cannot use UDP sends the datagrams of its QUIC
+/// connection through this tunnel.
 pub const TUNNEL_PATH: &str = "/tunnel";
 
 /// A time on the caller's monotonic clock, in milliseconds.

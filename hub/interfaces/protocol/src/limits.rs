@@ -8,9 +8,9 @@ pub const fn attempt_streams_max(cpus: u32) -> u32 {
     2 * forge_event::limits::leases_max(cpus)
 }
 
-/// How long a retired worker may take to exit before it is killed.
+/// How long a Python worker process that was asked to exit may take before it is killed.
 pub const WORKER_EXIT_MS_MAX: u64 = 5_000;
-/// How long the hub waits for an agent to confirm that workers have exited.
+/// How long the hub waits for an agent to confirm that its idle Python worker processes have exited.
 pub const RETIRE_TIMEOUT_MS: u64 = WORKER_EXIT_MS_MAX + 2_000;
 
 /// Maximum concurrent streams from an agent: the control stream and its replacement.
@@ -24,8 +24,9 @@ pub const DETAIL_BYTES_MAX: usize = forge_event::limits::ATTEMPT_LOG_BYTES_MAX;
 
 /// Maximum size of the logs, files and values that are sent with a result.
 pub const ATTACHMENT_BYTES_MAX: usize = 256 << 10;
-/// An agent sends no further attachment while this many bytes of them are unacknowledged. That leaves room in
-/// [`WINDOW_BYTES`] for its other messages, however thin its uplink.
+/// Limit on the unacknowledged bytes of attachments, which are the small logs and files sent with results. At the
+/// limit, an agent sends no further attachment. That leaves room in [`WINDOW_BYTES`] for its other messages, even on a
+/// slow uplink.
 pub const ATTACHMENTS_IN_FLIGHT_BYTES: usize = 2 << 20;
 /// The flow control window of a connection, in each direction.
 pub const WINDOW_BYTES: u32 = 4 << 20;
@@ -37,7 +38,8 @@ pub const PROGRESS_INTERVAL_MS: u64 = 2_000;
 pub const SIGN_RESULTS: u64 = 256;
 /// The agent signs at most this long after the oldest unsigned result was acknowledged.
 pub const SIGN_WAIT_MS: u64 = 1_000;
-/// The agent signs after holding no lease for this long. If the hub has more work for it, that arrives sooner.
+/// An agent signs its unsigned results once it has been without a lease for this long. If the hub had more work for the
+/// agent, that work would have arrived by then.
 pub const SIGN_IDLE_MS: u64 = 20;
 /// The agent signs after this delay, instead of the longer [`SIGN_WAIT_MS`], if it holds no more leases of the job of
 /// its oldest unsigned result. That job may need only the signature in order to finish.

@@ -32,7 +32,8 @@ pub struct LogRequest {
 /// Consecutive bytes of a stream.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LogPart {
-    /// The offset of `bytes`. It is beyond the requested one if what lies between was not kept.
+    /// The offset of `bytes` in the stream. It is greater than the requested offset if the bytes in between were not
+    /// kept.
     pub offset: u64,
     pub bytes: Vec<u8>,
     /// How much the program has written so far.
@@ -45,7 +46,8 @@ impl LogPart {
         LogPart { offset, bytes: Vec::new(), written: 0 }
     }
 
-    /// Returns whether this is a possible answer to a request for `offset`.
+    /// Returns whether this part is a valid response to a request for `offset`: it does not start earlier, is not too
+    /// large, and ends within what the program has written.
     pub fn answers(&self, offset: u64) -> bool {
         let length = self.bytes.len() as u64;
         let end = self.offset.checked_add(length);
@@ -53,8 +55,8 @@ impl LogPart {
     }
 }
 
-/// Returns the offsets of the part that answers a request for `offset`, if a program has `written` that many bytes and
-/// all but the `omitted` ones were kept.
+/// Returns the byte range to send in response to a request for `offset`. The program has `written` that many bytes, and
+/// all of them were kept except for the `omitted` range.
 pub fn part_at(offset: u64, omitted: &Range<u64>, written: u64) -> Range<u64> {
     let first = if omitted.contains(&offset) { omitted.end } else { offset };
     let end = if first < omitted.start && !omitted.is_empty() { omitted.start } else { written };

@@ -22,8 +22,8 @@ pub enum AgentToHub {
     /// Control stream: the agent signs its result chain.
     SignResults(Signature),
     /// Control stream: the agent's current load, and its unacknowledged shards with their progress in permille.
-    /// `attempts` has the phases of the tasks among them that have been under way for a second, and `samples` what their
-    /// programs are using.
+    /// `attempts` has the phase of each task that has been under way for at least a second, and `samples` has the CPU
+    /// and memory use of the tasks' programs.
     Report { load_permille: u16, shards: Vec<(LeaseId, u16)>, attempts: Vec<AttemptStatus>, samples: Vec<TaskSample> },
     /// Control stream: the agent wants no more work.
     Draining,
@@ -39,8 +39,9 @@ pub enum AgentToHub {
         code: String,
         /// Error output for the job's owner, at most [`crate::limits::DETAIL_BYTES_MAX`] bytes.
         detail: String,
-        /// A promise that the client's program has not started, and never will under this lease. The hub gives a task
-        /// that runs in place another attempt only with this promise, so an agent that is not sure sends `false`.
+        /// If `true`, the agent promises that the client's program has not started, and never will under this lease. A
+        /// task that runs directly in the user's folder (*in place*) must not run twice, so the hub retries it only
+        /// with this promise. An agent that is not sure sends `false`.
         never_started: bool,
     },
     /// The `Failed` of release 0.3. See [`AgentToHub::into_current`].
@@ -55,10 +56,10 @@ pub enum AgentToHub {
     },
     /// Request stream: the response to [`HubToAgent::ReadLog`].
     Log(LogPart),
-    /// Control stream: asks which of these blobs have been deleted.
+    /// Control stream: lists blobs in the agent's cache, and asks which of them the hub has deleted.
     Cached(CachedBlobs),
-    /// Control stream: where the logs and any checkpoint of a stopped task are, as a result without outputs. It is
-    /// repeated in each session until [`HubToAgent::SalvageAck`].
+    /// Control stream: the final upload of a stopped task. It is a result without outputs, which says where the task's
+    /// logs and any checkpoint are. It is repeated in each session until [`HubToAgent::SalvageAck`].
     Salvaged { lease: LeaseId, bytes: Vec<u8> },
     /// Control stream: the rate of the agent's recent large downloads has changed.
     Bandwidth { bytes_per_s: u32 },
@@ -68,11 +69,12 @@ pub enum AgentToHub {
     WorkersRetired,
     /// Attempt stream, last message: the shard's result.
     Answer {
-        /// See [`Assign::question`].
+        /// The digest of the assignment that this result is for. See [`Assign::question`].
         question: Digest,
         bytes: Vec<u8>,
-        /// Empty, or the contents of the only blob that a task's result names. The hub stores them, so they are not
-        /// uploaded. At most [`crate::limits::ATTACHMENT_BYTES_MAX`].
+        /// The task's small logs, files and values, or empty. If present, these bytes are the only blob that the result
+        /// refers to. The hub stores them, which saves the agent a separate upload. At most
+        /// [`crate::limits::ATTACHMENT_BYTES_MAX`].
         #[serde(serialize_with = "forge_event::byte_string::serialize")]
         attachment: Vec<u8>,
     },
@@ -95,7 +97,8 @@ pub enum HubToAgent {
     Enrolled(Enrolled),
     /// The error response to [`AgentToHub::Enrol`] or [`AgentToHub::ReplaceKey`].
     EnrolRejected(EnrolRejection),
-    /// Never sent. It keeps the numbers of the following messages as they are.
+    /// A placeholder that is never sent. Variants are encoded by their index, so removing it would renumber the
+    /// following messages.
     Unused,
     /// Attempt stream, last message: the result is committed, so the agent can discard it.
     Ack {
@@ -109,24 +112,27 @@ pub enum HubToAgent {
     Cancel { reason: CancelReason },
     /// Request stream, only message: asks what a running task has printed.
     ReadLog(LogRequest),
-    /// Control stream: those of the blobs in [`AgentToHub::Cached`] that the agent must delete. Not sent if there are none.
+    /// Control stream: those of the blobs in [`AgentToHub::Cached`] that the agent must delete from its cache. Not sent
+    /// if there are none.
     Evict(Vec<Digest>),
-    /// Control stream: new values of [`TaskTerms::time_left`] for reported leases. A lower value has no effect.
+    /// Control stream: raises the remaining time limit ([`TaskTerms::time_left`]) of leases that the agent has
+    /// reported. A lower value has no effect.
     TimeRaised(Vec<(LeaseId, DurationMs)>),
-    /// Request stream, only message: asks the idle workers of a group to exit.
+    /// Request stream, only message: asks the agent to stop the idle Python worker processes of a group.
     RetireWorkers(WorkerGroup),
     /// Control stream: asks the agent to hand back those of these tasks that have not started. It may be repeated.
     HandBack(Vec<LeaseId>),
     /// Control stream: [`AgentToHub::Salvaged`] has been committed or never will be, so the agent can discard it.
     SalvageAck { lease: LeaseId },
-    /// Attempt stream, first message. `spec` is that of [`Question`].
+    /// Attempt stream, first message: assigns a shard to the agent. `spec` is the digest of the job's spec, which goes
+    /// into the assignment's digest; see [`Question`].
     Question { spec: Digest, assign: Assign },
-    /// Control stream: asks the agent to stop these tasks as it would in a drain, and to deliver their results. It is
-    /// sent only to agents with the feature `preempt`, and may be repeated.
+    /// Control stream: asks the agent to stop these tasks in the same way as when it drains before a shutdown, and to
+    /// deliver their results. It is sent only to agents with the feature `preempt`, and may be repeated.
     Preempt(Vec<LeaseId>),
 }
 
-/// The Python workers of one client process or executor.
+/// Identifies the Python worker processes that run the calls of one client process or executor.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct WorkerGroup {
     pub project: ProjectId,
@@ -164,11 +170,12 @@ pub struct Hello {
     pub crashed: Vec<LeaseId>,
     /// The [`Welcome::incarnation`] that the agent's chain and leases belong to; 0 for a new agent.
     pub incarnation: EventIndex,
-    /// The highest epoch that the agent can have been given. If the hub's is higher, the agent is a copy or was rolled
-    /// back. `None` skips this check.
+    /// The highest epoch (count of sessions) that the agent can have been given. If the hub's count is higher, the
+    /// agent runs from a copy of its state or was rolled back. `None` skips this check.
     pub epoch: Option<Epoch>,
-    /// Identifies the agent's process, which promises never to start a task in place twice, even if the hub sends its
-    /// lease again. `None` makes no such promise.
+    /// Identifies the agent's process. By setting it, the process promises never to start a task twice if that task
+    /// runs directly in the user's folder (*in place*), even if the hub sends the lease again. `None` makes no such
+    /// promise.
     pub process: Option<ProcessId>,
 }
 
@@ -206,7 +213,8 @@ pub enum LeaseState {
 pub enum EndReason {
     /// It expired or was revoked.
     LeaseEnded,
-    /// Its job has ended, or its task was cancelled or ran out of credits. A checkpoint is still wanted.
+    /// The lease's job has ended, or its task was cancelled or ran out of credits. The agent should still deliver the
+    /// task's checkpoint.
     JobEnded,
     /// The agent never held this lease.
     NeverHeld,
@@ -226,7 +234,8 @@ pub enum CancelReason {
 pub struct HubAddress {
     /// `HOST:PORT`, UDP.
     pub address: String,
-    /// The base URL of its REST API, which has the tunnel. Empty if it is not known.
+    /// The base URL of the node's REST API, which also serves the WebSocket tunnel for agents that cannot use UDP.
+    /// Empty if it is not known.
     pub url: String,
     /// The node's Ed25519 public key, by which the other side of a connection authenticates it.
     pub public_key: [u8; 32],
@@ -260,7 +269,8 @@ pub struct Assign {
 }
 
 impl Assign {
-    /// Returns the digest of the question, which the agent signs together with its answer.
+    /// Returns the digest of this assignment, which covers the cluster, the job's spec, the kind and the payload. The
+    /// agent signs it together with its result, so that an audit can tell what the agent was asked to compute.
     pub fn question(&self, cluster: Digest, spec: Digest) -> Digest {
         let Assign { ref kind, adapter_version, ref payload, .. } = *self;
         Question { cluster, spec, kind, adapter_version, payload }.digest()
@@ -275,7 +285,8 @@ impl Assign {
 /// The settings of a task that are specific to one attempt.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct TaskTerms {
-    /// The attempt's number as users see it. Unlike the lease's, it skips the leases that were taken back unstarted.
+    /// The attempt's number as users see it. Unlike the attempt number in the lease, it does not count leases that were
+    /// taken back before they started.
     pub attempt: forge_event::AttemptNumber,
     /// The number of consecutive tasks that the lease covers. The agent may run just the first few.
     pub batch_size: u32,
@@ -283,10 +294,11 @@ pub struct TaskTerms {
     pub time_left: DurationMs,
     /// The saved state to resume from.
     pub checkpoint: Option<Digest>,
-    /// The API key that submitted the task, unless it repeats another user's program. Tasks of different keys never share
-    /// a process or a cache.
+    /// The API key that submitted the task, or `None` if the job runs another user's program. Tasks of different keys
+    /// never share a process or a cache.
     pub submitter: Option<forge_event::KeyId>,
-    /// The project's name. Set if the task needs secrets, because an agent's owner may list them under that name.
+    /// The project's name. It is set only if the task needs secrets, because an agent's owner may have configured the
+    /// secrets under the project's name.
     pub project_name: String,
     /// The GPUs on which the hub has reserved the task's share.
     pub gpus: GpuSet,
@@ -294,7 +306,8 @@ pub struct TaskTerms {
     pub features: Features,
 }
 
-/// What the program of an attempt is using. It is only shown to users, and never reaches the log.
+/// A measurement of the CPU and memory that a running task uses. It is only shown to users, and is never written to the
+/// log.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct TaskSample {
     pub lease: LeaseId,
@@ -328,7 +341,8 @@ pub struct BlobAccess {
 /// Some of the blobs that an agent has cached for one project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct CachedBlobs {
-    /// A [`BlobAccess::write_query`] of that project, however old. An agent learns nothing about projects that it never served.
+    /// A [`BlobAccess::write_query`] of that project, which may have expired. It proves that the agent has worked for
+    /// the project, so that an agent cannot learn about the blobs of other projects.
     pub write_query: String,
     /// Blobs with the last job that used each. Both lists together have at most [`crate::limits::CACHED_BLOBS_MAX`].
     pub blobs: Vec<(JobId, Digest)>,
@@ -344,7 +358,8 @@ pub struct BlobGrant {
     pub query: String,
 }
 
-/// The partial result of an attempt's first `cells` cells.
+/// The partial result of a running attempt. It covers the shard's first `cells` cells, which are the smallest units of
+/// work.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Checkpoint {
     pub lease: LeaseId,
@@ -409,15 +424,19 @@ impl EnrolRejection {
         }
     }
 
-    /// Says what is wrong and, where the reader can act, what to do.
+    /// Returns a message that says why the request was rejected and, if the user can fix that, how.
     pub fn explanation(self) -> &'static str {
         match self {
             EnrolRejection::Spent => "the token has enrolled as many agents as it allows; ask for a new one",
             EnrolRejection::Unknown => "the token is expired, revoked or unknown; ask for a new one",
             EnrolRejection::Unavailable => "the cluster has no leader or is overloaded",
-            EnrolRejection::KeyInUse => "the key belongs to another agent",
-            EnrolRejection::Connected => "the agent is connected or has unsigned results",
-            EnrolRejection::NotSigned => "the agent is unknown or removed, or did not sign the new key",
+            EnrolRejection::KeyInUse => "the key belongs to another agent that is already enrolled",
+            EnrolRejection::Connected => {
+                "the agent's key cannot be replaced while the agent is connected or has unsigned results"
+            }
+            EnrolRejection::NotSigned => {
+                "the agent whose key is being replaced is unknown or removed, or did not sign the new key"
+            }
             EnrolRejection::TooManyAgents => {
                 "the provider has too many agents, counting offline ones; use a token of another provider"
             }

@@ -7,8 +7,9 @@ use alloc::vec::Vec;
 use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode, LeaseId, ProcessId};
 use serde::{Deserialize, Serialize};
 
-/// The codes with which such an agent reports that a task in place has not started, besides those of shortages. Once
-/// the task has started, it reports only `lost`.
+/// The failure codes with which an agent of release 0.3 reports that a task in the user's own folder (*in place*) has
+/// not started. Codes for a shortage of resources mean that too, and are not listed. Once such a task has started, that
+/// agent reports only `lost`.
 const NOT_STARTED: [FailureCode; 20] = [
     FailureCode::AgentDisk,
     FailureCode::AgentTooSmall,
@@ -32,10 +33,11 @@ const NOT_STARTED: [FailureCode; 20] = [
     FailureCode::UnknownKind,
 ];
 
-/// The options of commands that such an agent has, but does not list, because its release required them of all agents.
+/// The command features that every agent of release 0.3 supports. Those agents do not list them, because that release
+/// required them of all agents.
 const UNLISTED_FEATURES: [&str; 2] = ["command.each.table", "command.checkpoint"];
 
-/// A [`Hello`] that does not identify the agent's process.
+/// The [`Hello`] message as release 0.3 sends it, without the field that identifies the agent's process.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct PreviousHello {
     pub agent: AgentId,

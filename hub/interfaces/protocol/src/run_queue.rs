@@ -7,8 +7,9 @@ use crate::message::Assign;
 
 /// An agent's waiting and running shards.
 ///
-/// Shards start in order of arrival, so small ones cannot starve a large one. That idles little, because the hub sends a
-/// shard only if nothing but short ones can be in its way. Only [`Affinity`](crate::affinity::Affinity) changes the order.
+/// Shards start in order of arrival, so small shards cannot starve a large one. This leaves few resources idle, because
+/// the hub sends a shard only if it will have to wait for nothing but short shards. Only
+/// [`Affinity`](crate::affinity::Affinity) changes the order.
 ///
 /// Invariant: the running shards together never need more than the capacity, or more than the whole of any GPU.
 #[derive(Clone, Debug)]
@@ -19,7 +20,8 @@ pub struct RunQueue {
     free: Resources,
     waiting: VecDeque<Assign>,
     running: BTreeMap<LeaseId, (Resources, GpuSet)>,
-    /// The tasks that wait for their job's software, with the memory of its build.
+    /// The tasks that are waiting for their job's software environment to be built, each with the memory that is
+    /// reserved for the build.
     building: BTreeMap<LeaseId, u64>,
     gpu_load: GpuLoad,
 }
@@ -89,14 +91,16 @@ impl RunQueue {
         self.gpu_load.remove(gpus, resources);
     }
 
-    /// Keeps memory for the build that a running task waits for, from [`RunQueue::finish`] until [`RunQueue::end_build`].
+    /// Reserves memory for building the software environment that a running task needs. Call it before
+    /// [`RunQueue::finish`] frees the task's own resources. The memory stays reserved until [`RunQueue::end_build`].
     pub fn begin_build(&mut self, lease: LeaseId) {
         if let Some((resources, _)) = self.running.get(&lease) {
             self.building.insert(lease, build_memory_bytes(resources.memory_bytes));
         }
     }
 
-    /// Frees the memory of a task's build, unless other tasks are still waiting for it.
+    /// Frees the memory reserved for building a task's software environment, unless other tasks of its job are still
+    /// waiting for that build.
     pub fn end_build(&mut self, lease: LeaseId) {
         self.building.remove(&lease);
         self.set_used(self.used);
@@ -132,7 +136,7 @@ impl RunQueue {
         self.waiting.iter()
     }
 
-    /// Returns what the running shards have not reserved.
+    /// Returns the resources that are not reserved for running shards or for builds.
     pub fn free(&self) -> Resources {
         self.free
     }

@@ -44,7 +44,8 @@ impl TokenKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub kind: TokenKind,
-    /// The cluster that issued it. A token that was made before its cluster has a stand-in; see [`Token::in_advance`].
+    /// The ID of the cluster that issued the token. A token that was made before its cluster existed has a placeholder
+    /// ID; see [`Token::in_advance`].
     pub cluster: Digest,
     pub secret: Secret,
     /// The nodes to connect to: at least one, at most [`HUB_ADDRESSES_MAX`].
@@ -82,8 +83,8 @@ pub fn node_token_digest(secret: &Secret) -> Digest {
 impl Token {
     /// Returns a token for the agents of a cluster that has not been founded yet.
     ///
-    /// Neither the cluster's ID nor the keys of its nodes exist yet. `hubs` therefore all have the one key that every
-    /// node will be able to present, and a digest of that key stands in for the ID.
+    /// Neither the cluster's ID nor the keys of its nodes exist yet. All entries of `hubs` therefore have the same
+    /// public key, which every node will be able to present, and the digest of that key is used as the cluster ID.
     pub fn in_advance(secret: Secret, hubs: Vec<HubAddress>) -> Token {
         let cluster = hubs.first().map(|hub| Digest::of(&hub.public_key)).unwrap_or_default();
         Token { kind: TokenKind::Agent, cluster, secret, hubs }

@@ -87,7 +87,7 @@ def save(transport: Transport, folder: Path, changes: Changes) -> None:
         detail = f"cannot save {quote(blocked)} in {folder}, which has other contents there"
         raise ConflictError(detail, "conflict", ["save the job to an empty folder"])
     if displaced:
-        warn(f"keeping files that were not sent or have changed since; the job's go to {quote(displaced)}")
+        warn(f"keeping local files that were not sent or have changed since; the job's go to {quote(displaced)}")
 
 
 def check(folder: Path, entry: Entry, allows_hidden: bool) -> tuple[str, str] | None:

@@ -1,4 +1,4 @@
-//! Agents, their providers and their tokens.
+//! Builds the REST response bodies for agents, their providers and their enrolment tokens.
 
 use forge_api::agent::{
     Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, Review,
@@ -83,13 +83,14 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
 
 /// Returns how many of an agent's `cpus` have been assigned a shard.
 ///
-/// A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
-/// and too coarsely to be shown.
+/// A shard that was assigned before a CPU became free has no reservation, so each lease counts as at least one CPU. The
+/// load that the agent itself reports is not used, because it reaches the log too late and too coarsely.
 pub fn busy_cpus(scheduled: &FleetAgent, cpus: u32) -> u32 {
     scheduled.reserved.cpus.max(scheduled.leases).min(cpus)
 }
 
-/// Describes an agent with its reviews and the jobs that have set it aside, which may belong to any project.
+/// Describes an agent for an operator. This adds details from all projects: the agent's earnings that are under review,
+/// and the jobs that have stopped giving it tasks because they fail there.
 pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
     let jobs = world.scheduler.track_records().excluded_by(id);
     let set_aside_by = jobs.iter().map(|(job, at)| SetAsideBy { job: job.to_string(), at: at.to_string() }).collect();
@@ -103,7 +104,8 @@ pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
     Agent { set_aside_by, reviews: reviews.collect(), ..agent(id, &world.agents[id], world) }
 }
 
-/// Describes an agent without its spot checks, and without what it offers to or has run for other projects.
+/// Describes an agent for a member of `project`. This omits the agent's spot checks, and what it offers to or has run
+/// for other projects.
 pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent {
     let record = &world.agents[id];
     Agent {
@@ -117,7 +119,8 @@ pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent
     }
 }
 
-/// Returns the visible projects that give an agent only verified work.
+/// Returns the projects, among those visible to the caller, that give this agent only verified work because other
+/// machines have outvoted one of its results.
 pub fn outvoted_in(id: AgentId, world: &World, is_visible: impl Fn(ProjectId) -> bool) -> Vec<OutvotedIn> {
     let visible = world.scheduler.fleet().outvotes(id).filter(|(project, _)| is_visible(*project));
     Vec::from_iter(visible.map(|(project, outvoted)| OutvotedIn {
@@ -128,7 +131,7 @@ pub fn outvoted_in(id: AgentId, world: &World, is_visible: impl Fn(ProjectId) ->
     }))
 }
 
-/// Returns whether an agent is connected and much slower than its class.
+/// Returns whether an agent is connected and much slower than is usual for its CPU class.
 pub fn is_slow(id: AgentId, world: &World) -> bool {
     world.scheduler.fleet()[id].is_slow()
 }

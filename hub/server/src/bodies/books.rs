@@ -1,4 +1,4 @@
-//! The statements of providers and projects, from the ledger's daily totals.
+//! Builds the earnings statements of providers and the spending statements of projects from the ledger's daily totals.
 
 use forge_api::books::{DailyEarnings, Deduction, DeductionReason, HeldEarnings, HoldReason, Spending};
 use forge_api::text::signed_credits;
@@ -9,7 +9,8 @@ use forge_projections::ledger::{Account, Day, EarningsSums, SpendingSums};
 /// The cluster format of release 0.3, which kept no daily totals.
 const FORMAT_WITHOUT_BOOKS: u8 = 3;
 
-/// Returns a provider's rows of daily totals. Several may have the same day and agent.
+/// Returns a provider's earnings as rows of a day, an agent and the totals for both. Several rows may have the same day
+/// and agent.
 pub fn earnings_rows(
     world: &World,
     provider: ProviderId,
@@ -34,6 +35,8 @@ pub fn spending_warning(world: &World, from: Day) -> Option<String> {
 }
 
 /// Returns the part of a provider's lifetime totals that is in no row, because release 0.3 kept no daily totals.
+/// Returns the part of a provider's lifetime earnings that no daily total covers. That part dates from release 0.3,
+/// which kept no daily totals.
 fn earnings_before_books(world: &World, provider: ProviderId) -> EarningsSums {
     let mut booked = EarningsSums::default();
     for (_, _, sums) in world.ledger.books().earnings(provider) {
@@ -44,7 +47,7 @@ fn earnings_before_books(world: &World, provider: ProviderId) -> EarningsSums {
     let paid = lifetime.paid.cast_signed();
     EarningsSums {
         earned: signed_pay.cast_signed() - booked.earned,
-        // That release did not tell forfeits from refunds.
+        // Release 0.3 did not distinguish forfeited earnings from refunded ones.
         lost_by_verdict: lifetime.forfeited.cast_signed() - booked.forfeited(),
         released: world.ledger.balance(Account::ProviderPayable(provider)) + paid - booked.released,
         paid: paid - booked.paid,
@@ -73,7 +76,8 @@ pub fn daily_earnings(world: &World, day: Day, agent: Option<AgentId>, sums: &Ea
     }
 }
 
-/// Describes what is held of an agent's earnings. Its reviews are summed, so that they reveal nothing about projects.
+/// Lists an agent's earnings that cannot be paid out yet, with the reason and the release date. All amounts under
+/// review are summed into one row, so that they reveal nothing about individual projects.
 pub fn held_earnings(world: &World, agent: AgentId) -> Vec<HeldEarnings> {
     let row = |amount: Credits, reason, payable_at: Option<Timestamp>| HeldEarnings {
         agent: Some(agent.to_string()),

@@ -1,4 +1,4 @@
-//! The cluster's settings, payouts and outages.
+//! Builds the REST response bodies for the cluster's settings, payouts and outages.
 
 use forge_api::ledger::{Payout, PayoutState};
 use forge_api::prices::Prices;

@@ -40,7 +40,7 @@ pub fn cluster_summary(world: &World, now: Timestamp) -> ClusterSummary {
     }
 }
 
-/// The connected agents, counted in three ways.
+/// The number and size of the connected agents: in total, by region and by provider.
 #[derive(Default)]
 struct Fleet<'w> {
     total: FleetSize,
@@ -124,10 +124,10 @@ fn credits(world: &World) -> CreditSummary {
     }
 }
 
-/// Why an agent is reported. The derived order is the one in which incidents are listed.
+/// Why an agent appears in the dashboard's list of incidents. Incidents are listed in the derived order of this type.
 ///
-/// Removals come first because one removal can put all of a provider's other agents into quarantine, and those
-/// would otherwise push their cause off the list.
+/// Removals come first. One removal can put all of a provider's other agents into quarantine, and those quarantines
+/// would otherwise push the removal that caused them off the list.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     Removed(Reverse<Timestamp>),
@@ -143,7 +143,8 @@ fn incidents(world: &World, now: Timestamp) -> Vec<(AgentId, Cause)> {
         let Some(change) = &reputation.changed else { continue };
         match reputation.trust_level {
             TrustLevel::Quarantined => incidents.push((agent, Cause::Quarantined(Reverse(change.at)))),
-            // Without a verdict, an operator has only taken the agent out of service.
+            // Report a removal only if the agent was proven wrong. Otherwise, an operator has merely taken it out of
+            // service.
             TrustLevel::Removed if trust.last_verdict(agent).is_some() => {
                 if now.since(change.at) < REMOVAL_REPORTED_FOR {
                     incidents.push((agent, Cause::Removed(Reverse(change.at))));
@@ -168,7 +169,10 @@ fn describe(world: &World, id: AgentId, cause: &Cause) -> Incident {
         Cause::Quarantined(Reverse(at)) => (IncidentKind::Quarantined, Some(at), trust_reason()),
         Cause::Outvoted(Reverse(job), project) => {
             let name = &world.tenants[project].name;
-            let detail = format!("it was outvoted in {job}, so project `{name}` gives it only verified work");
+            let detail = format!(
+                "it was outvoted in {job}: other machines agreed on a different result, so project `{name}` gives it \
+                 only verified work"
+            );
             (IncidentKind::Outvoted, None, detail)
         }
     };

@@ -7,11 +7,11 @@ use forge_event::{EventIndex, ProjectId, Resources};
 use forge_projections::World;
 use forge_projections::explain as source;
 
-/// Maximum number of people who are named as holding what a shard waits for.
+/// Maximum number of users that an explanation names as occupying the resources for which a shard is waiting.
 const NAMED_HOLDERS_MAX: usize = 10;
 
-/// Converts an explanation. The caller adds `holders`, which depend on who asks, and `last_failure`, which comes from the
-/// log rather than from the state.
+/// Converts an explanation from the state into its REST form. The caller adds `holders`, which depends on who is
+/// asking, and `last_failure`, which comes from the log rather than from the state.
 pub fn explanation(source: source::Explanation) -> Explanation {
     let step = |source::Step { filter, remaining }| FunnelStep { filter, remaining };
     let agent = |agent: source::AgentVerdict| AgentVerdict {
@@ -48,8 +48,8 @@ pub fn explanation(source: source::Explanation) -> Explanation {
     }
 }
 
-/// Lists who is using the agents that a shard waits for. The projects that the caller does not see are one entry
-/// without names, which also has the spot checks and, if there are too many holders, the smallest ones.
+/// Lists the users who occupy the agents that a shard is waiting for. One final entry without names sums up the rest:
+/// projects that the caller may not see, spot checks and, if there are too many users to name, those who use the least.
 pub fn holders(holders: &[source::Holder], world: &World, sees_project: impl Fn(ProjectId) -> bool) -> Vec<Holder> {
     let entry = |project, user, Resources { cpus, memory_bytes, gpu_permille, .. }| Holder {
         project,
@@ -77,7 +77,8 @@ pub fn holders(holders: &[source::Holder], world: &World, sees_project: impl Fn(
     entries
 }
 
-/// Converts the explanation of the assignment at `index`.
+/// Converts the explanation of why an attempt went to its agent into its REST form. `index` is the event that assigned
+/// the attempt.
 pub fn assignment(attempt: String, index: EventIndex, source: source::AssignmentExplanation) -> AssignmentExplanation {
     let milliseconds = |us: u128| u64::try_from(us / 1000).unwrap_or(u64::MAX);
     let compared = source.compared.into_iter().map(|agent| ComparedAgent {

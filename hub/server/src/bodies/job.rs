@@ -1,4 +1,4 @@
-//! Jobs, their progress and their results.
+//! Builds the REST response bodies for jobs, their progress and their results.
 
 use forge_api::checkpoint::Resumption;
 use forge_api::explain::Reason;
@@ -83,7 +83,7 @@ fn provisional_failures(id: JobId, world: &World) -> Option<ProvisionalFailures>
     Some(ProvisionalFailures { count: failures().count() as u64, detail: super::task::attempt_failure(first)?.detail })
 }
 
-/// Adds `metadata`, `inputs` and `request`.
+/// Adds the fields that only a job's detailed view has: `metadata`, `inputs` and `request`.
 pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
     let adapter = adapters.newest(&job.submitted.kind);
     let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
@@ -118,7 +118,8 @@ pub fn current_submission(job: &JobRecord) -> Cow<'_, JobSubmitted> {
     submission
 }
 
-/// Returns the last event that changed the job's status: one of its own, or a verdict that recalled it.
+/// Returns the index of the last event that changed the job's status. That is either one of the job's own events, or a
+/// later verdict against an agent that put the job's results in doubt.
 pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
     job.updated.max(world.verification.recalled_at(job).unwrap_or(job.updated))
 }
@@ -138,7 +139,7 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
 }
 
-/// Counts the shards of a built-in job by the same states as tasks.
+/// Counts the shards of a built-in job in each state, using the same states as for tasks.
 fn shard_progress(job: &JobRecord) -> TaskProgress {
     let total = job.shard_count;
     let succeeded = job.accepted_count.min(total);
@@ -244,7 +245,8 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
     running::remaining_ms(running, job.running_count(), shards_left, turnaround_ms)
 }
 
-/// Returns a job's progress, in which all stages weigh the same. It stays below 100 until the job is complete.
+/// Returns a job's progress as a percentage, in which all stages have the same weight. It stays below 100 until the job
+/// is complete.
 fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
     if job.state == JobState::Succeeded || (job.state.is_final() && job.has_tasks() && job.is_complete()) {
         return 100;
@@ -313,7 +315,8 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     })
 }
 
-/// Returns why a job is waiting, unless it is making progress and no shortage slows it down.
+/// Returns why a job is waiting. Returns `None` if the job is being planned, or is making progress without being slowed
+/// down by a shortage of agents.
 fn waiting_reason(id: JobId, job: &JobRecord, world: &World, supplies: &mut Supplies) -> Option<WaitingReason> {
     let why = Explainer(world).waiting(id, job, supplies)?;
     let is_progressing = why.next_shard.is_some() && job.in_flight_count > 0 && why.code != Reason::AgentShortage;

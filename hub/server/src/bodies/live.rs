@@ -8,12 +8,14 @@ use forge_projections::jobs::Job;
 use forge_protocol::TaskSample;
 use std::time::Duration;
 
-/// A job's estimate looks at this many running tasks, and assumes that any others have just started.
+/// The estimate of a job's remaining time examines at most this many running tasks, and assumes that any others have
+/// just started.
 const ESTIMATED_TASKS_MAX: usize = 4096;
 
 /// Describes an attempt whose program has started, given its latest usage sample and that sample's age.
 ///
-/// The times are known from the log even without a sample, except for the length of the hub's own outages.
+/// The elapsed and remaining times can be derived from the log even without a sample, but then leave out the time
+/// during which the hub itself was down.
 pub fn live_usage(
     world: &World,
     lease: LeaseId,
@@ -50,9 +52,11 @@ pub fn live_usage(
     })
 }
 
-/// Estimates the time until all of a job's tasks have finished, from the whole durations of those that have succeeded.
+/// Estimates the time until all of a job's tasks have finished, from the total durations of the tasks that have
+/// succeeded.
 ///
-/// The turnaround time alone would mistake each stretch between two checkpoints for a task.
+/// The mean time from a lease to its result is not enough. A task that restarts from checkpoints takes several leases,
+/// and each would be mistaken for a whole task.
 pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) -> Option<u64> {
     let mean_ms = job.tasks()?.usage.mean_ms()?;
     let mut ends_in_ms = Vec::new();

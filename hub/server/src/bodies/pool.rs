@@ -4,7 +4,7 @@ use forge_api::pool::{Pool, PoolState};
 use forge_event::{EventIndex, Timestamp};
 use forge_projections::World;
 
-/// Maximum number of pools that the cluster's status names.
+/// Maximum number of failing or offline pools that are named in the warnings of the cluster's status.
 const WARNINGS_MAX: usize = 5;
 
 /// Returns a line for each pool that is failing or offline.

@@ -136,7 +136,8 @@ pub fn project_retention(id: ProjectId, world: &World) -> Option<ProjectRetentio
     })
 }
 
-/// Returns the IDs of the providers that a user allows to run their jobs in place.
+/// Returns the IDs of the providers whose agents may run a user's jobs in place, that is, directly in the user's own
+/// folder.
 pub fn providers_of_user(world: &World, user: forge_event::UserId) -> Vec<String> {
     world.scheduler.fleet().trusted_providers(user).map(|provider| provider.to_string()).collect()
 }

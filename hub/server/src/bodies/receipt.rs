@@ -1,4 +1,5 @@
-//! The parts of a receipt that follow from the state. A node states them, and an auditor derives them again.
+//! Builds the parts of a receipt, the hub's signed statement about a job, that can be derived from the state. A node
+//! uses this code to issue a receipt, and an auditor uses it to check one.
 
 use forge_api::receipt::{About, JobFacts, LogHead, Machines, Receipt, hide_private_fields};
 use forge_api::submit;
@@ -6,10 +7,12 @@ use forge_event::{Credits, Head, JobId, Requirements};
 use forge_projections::World;
 use forge_projections::jobs::{Independence, Job, JobState};
 
-/// The fields of a submission that decide its results. Clients can change most of the others.
+/// The fields of a submission that determine the job's results, and that a receipt therefore includes. Clients can
+/// change most of the other fields later.
 const QUESTION_FIELDS: [&str; 4] = ["kind", "spec", "after", "verify"];
 
-/// Returns a receipt that is issued in the state `world`, for facts that hold at `head`.
+/// Builds a receipt for the facts in `about`, which are true as of the log position `head`. The time and index of issue
+/// are taken from `world`.
 pub fn receipt(world: &World, head: Head, about: About) -> Receipt {
     Receipt {
         cluster: world.genesis.hex(),
@@ -20,7 +23,7 @@ pub fn receipt(world: &World, head: Head, about: About) -> Receipt {
     }
 }
 
-/// Returns the facts about a job, or `None` if it has not finished.
+/// Returns what a receipt states about a job, or `None` if the job has not finished.
 pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
     let ended_at = job.ended_at?;
     let mut request = submit::request_of(&job.submitted);
@@ -56,7 +59,8 @@ pub fn job_facts(id: JobId, job: &Job, world: &World) -> Option<JobFacts> {
     })
 }
 
-/// Lists the requirements that can single out certain machines, as opposed to asking for an amount of something.
+/// Lists, as `name=value`, the job's requirements that could be used to pick particular machines: CPU class, GPU,
+/// regions and software. Amounts of CPUs, memory and disk space are left out.
 fn choice_of_machines(requirements: &Requirements) -> Vec<String> {
     let Requirements { cpu_class, gpu, regions, software, .. } = requirements;
     let fields =

@@ -9,8 +9,9 @@ use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
 use forge_tasks::command::{Log, TaskList, TaskResult, TaskValue};
 use serde_json::Value;
 
-/// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
-/// and `attempt`, which depend on the scheduler until then.
+/// Builds a task's response body from its [`TaskList::values`] and, if the task has finished, from the record of how it
+/// ended (`row`). The caller sets `state`, `agent` and `attempt`, because for an unfinished task they come from the
+/// scheduler.
 pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
     let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
     if let Some(row) = row
@@ -49,7 +50,8 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
     Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }
 }
 
-/// Returns the result of a task whose program has run. Its measurements include the attempts that it resumed from.
+/// Returns the result of a task, or `None` if the task ended without one. If the task resumed from checkpoints, the
+/// measurements include its earlier attempts.
 pub fn task_result(row: &TaskRow) -> Option<TaskResult> {
     let RowOutcome::Result(bytes) = &row.outcome else { return None };
     let last_attempt = TaskResult::decode(bytes)?;

@@ -88,7 +88,7 @@ struct UsageBuilder<'w> {
 }
 
 impl UsageBuilder<'_> {
-    /// Returns a user's row, adding it if necessary.
+    /// Returns a user's entry in the usage report, adding it if necessary.
     fn user(&mut self, owner: Owner) -> &mut UserUsage {
         self.users.entry(owner).or_insert_with(|| {
             let user = owner.and_then(|id| self.world.tenants.users().get(id));

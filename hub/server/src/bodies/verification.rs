@@ -1,4 +1,4 @@
-//! What has been checked of a job's tasks.
+//! Builds the response body that says which of a job's tasks were verified, and with what outcome.
 
 use forge_api::readable::{counted, grouped};
 use forge_api::set_aside::NamedAgent;
@@ -18,7 +18,9 @@ pub(super) fn of_tasks(id: JobId, job: &Job, world: &World) -> Option<TaskVerifi
     let outvoted = outvoted(state);
     let mut phrases = vec![coverage(id, job, world, independence)];
     phrases.extend(caveats(job, state));
-    phrases.extend(outvoted.iter().map(|machine| format!("{machine} was outvoted")));
+    phrases.extend(
+        outvoted.iter().map(|machine| format!("{machine} was outvoted by machines that agreed on another result")),
+    );
     Some(TaskVerification {
         summary: Some(phrases.join("; ")),
         independence: if job.funding.is_some() { Some(independence) } else { None },
@@ -27,7 +29,8 @@ pub(super) fn of_tasks(id: JobId, job: &Job, world: &World) -> Option<TaskVerifi
     })
 }
 
-/// Returns the machines that were outvoted, other than by machines of another class.
+/// Returns the machines whose results a majority contradicted. A machine is left out if that majority had another class
+/// of CPU, because the difference may not be its fault.
 fn outvoted(state: &jobs::TaskVerification) -> Vec<NamedAgent> {
     let mut machines = Vec::new();
     for agent in &state.outvoted {
@@ -48,7 +51,7 @@ fn coverage(id: JobId, job: &Job, world: &World, independence: Independence) -> 
     if job.withholds_results() {
         return "results withheld: the job ended before they were verified".into();
     }
-    // An imported job has only the tally of its spot checks.
+    // For a job that was imported from an earlier release, only the count of its spot checks is known.
     let confirmed = job.confirmed_task_count().max(world.verification.of_job(id).confirmed_count);
     let total = job.shard_count - job.skipped_count();
     let has_only_failures = confirmed > 0 && job.task_counts().succeeded == 0;
@@ -74,11 +77,11 @@ fn caveats(job: &Job, state: &jobs::TaskVerification) -> Vec<String> {
     }
     if state.has_mixed_classes {
         let classes = if job.uses_gpu() { "CPU classes or GPU models" } else { "CPU classes" };
-        phrases.push(format!("compared across {classes}"));
+        phrases.push(format!("results were compared across {classes}"));
     }
     for result in state.disputes.iter().flat_map(|dispute| &dispute.results).filter(|result| result.is_blameless) {
         let machine = NamedAgent { agent: result.agent.to_string(), host: result.host.clone() };
-        phrases.push(format!("the results of {machine} differed, and were not used"));
+        phrases.push(format!("the results of {machine} differed from other machines', and were not used"));
     }
     phrases
 }

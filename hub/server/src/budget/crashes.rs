@@ -19,7 +19,8 @@ const CRASHES_MAX: u8 = 3;
 /// Identifies a piece of work by its job and by the digest of the result to check or of the effect to run.
 pub type WorkId = (JobId, Digest);
 
-/// The work that was running when this node crashed. The default, for nodes without a disk, records nothing.
+/// Records which pieces of work were running when this node crashed, so that work that keeps crashing it is not run
+/// again. The default value, for nodes without a disk, records nothing.
 #[derive(Debug)]
 pub struct Crashes {
     dir: Option<PathBuf>,
@@ -98,8 +99,8 @@ impl Crashes {
         if self.crash_count(work) == 0 { None } else { self.suspect_slot.acquire().await.ok() }
     }
 
-    /// Marks work as running. The file only has to outlive the process, so it is not synced, and work also runs if
-    /// the disk is full.
+    /// Creates the marker file that shows that this work is running. The file only has to survive a crash of the
+    /// process, so it is not synced. If it cannot be created, for example on a full disk, the work runs anyway.
     pub(super) fn mark(&self, work: WorkId) -> Marker {
         Marker(self.path(work, self.crash_count(work).saturating_add(1)).filter(|path| fs::File::create(path).is_ok()))
     }

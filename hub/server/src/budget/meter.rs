@@ -1,4 +1,5 @@
-//! Holds running work to its grant of memory, and stops it once it is no longer wanted.
+//! Limits a running piece of work to the memory that it was granted, and stops the work once its result is not wanted
+//! any more.
 
 use forge_event::{Digest, FailureCode, JobId};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio_util::sync::CancellationToken;
 
-/// Tracks one run of a piece of work: its memory use against its grant, and whether it must stop.
+/// Tracks one run of a piece of work: how much of its granted memory it uses, and whether it must stop.
 #[derive(Debug)]
 pub struct Meter {
     granted_bytes: u64,
@@ -53,7 +54,8 @@ impl Meter {
         self.interruption.get().cloned()
     }
 
-    /// Runs `transfer` without counting its time. It must give up by itself once it makes no progress.
+    /// Runs `transfer` without counting its time towards the work's time limit. `transfer` therefore needs a timeout of
+    /// its own.
     pub fn wait_for<T>(&self, transfer: impl FnOnce() -> T) -> T {
         self.is_waiting.store(true, Ordering::Relaxed);
         let outcome = transfer();
@@ -71,12 +73,13 @@ impl Meter {
         Ok(())
     }
 
-    /// Returns `blobs` for an adapter to use. All of their methods fail once the work must stop.
+    /// Wraps `blobs` for use by an adapter, so that every method fails once the work must stop.
     pub fn watch<'m>(&'m self, blobs: &'m dyn Blobs) -> impl Blobs + 'm {
         Metered { meter: self, blobs }
     }
 
-    /// Checks that `bytes` more fit into the grant. If not, records the shortfall, which stops the work.
+    /// Checks that another `bytes` of memory fit into what the work was granted. If not, records how much the work
+    /// needs, which stops it.
     fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
         self.ensure_wanted()?;
         let total = self.held_bytes.get().saturating_add(bytes);

@@ -1,9 +1,10 @@
-//! The node's budget for work whose size a client decides: validation, planning, result checks, reduction and replays.
+//! Limits the memory, threads and time that a node spends on work whose size a client controls: validation, planning,
+//! result checks, reduction and replays of the log.
 //!
 //! Work waits in a per-project fair queue (`queue.rs`) and starts with a small grant of memory. An adapter that needs
-//! more says so with [`Blobs::reserve`](forge_projections::adapter::Blobs::reserve) before it allocates. Its `Meter`
-//! then stops it, and it runs again once the larger grant is free. Work never waits while it holds memory, so the
-//! budget cannot deadlock.
+//! more calls [`Blobs::reserve`](forge_projections::adapter::Blobs::reserve) before it allocates. The work's `Meter`
+//! then stops the work, which starts over once the larger amount is free. Work never waits while it holds memory, so
+//! the budget cannot deadlock.
 
 mod crashes;
 mod meter;
@@ -32,11 +33,12 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Bounds of the pause before a job's work is repeated after an interruption.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
-/// Maximum number of concurrent long scans. Further ones wait.
+/// Maximum number of long scans through the log or the jobs that a node runs at once. Further scans wait.
 const SCANS_MAX: usize = 2;
 const MIB: u64 = 1 << 20;
 
-/// The size of a node's budget, in bytes.
+/// The total memory, in bytes, that a node may use for work such as validating, planning and checking jobs, and for
+/// caching past states.
 ///
 /// # Examples
 /// ```
@@ -67,7 +69,8 @@ impl TryFrom<u64> for WorkMemory {
 }
 
 impl WorkMemory {
-    /// Returns the part of the budget that caches past states.
+    /// Returns the part of the memory budget that is used to cache past states, for queries about an earlier point in
+    /// the log.
     pub fn past_bytes(self) -> u64 {
         self.0 / 4
     }
@@ -92,7 +95,7 @@ pub enum WorkError {
     /// The hub's storage or log failed during the work. See [`Meter::interrupt`].
     #[error("{0}")]
     Interrupted(String),
-    #[error("was running each time that this node died")]
+    #[error("was running each time that this node crashed, and is not run again")]
     Crashed,
 }
 
@@ -110,7 +113,7 @@ impl From<WorkError> for EffectFailure {
     }
 }
 
-/// Runs work within a node's budget. Cheap to clone.
+/// Runs work such as planning and result checks within the node's limits on memory, threads and time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Budget {
     queue: Arc<Queue>,
@@ -137,7 +140,8 @@ impl Budget {
         Budget { crashes: crashes.into(), ..self }
     }
 
-    /// Adds the timers of the disks. Time for which a disk hangs then does not count towards any time limit.
+    /// Sets the monitor of the node's disks, so that the time for which a disk hangs does not count towards the work's
+    /// time limit.
     pub fn with_disks(self, disks: Arc<Disks>) -> Budget {
         Budget { disks, ..self }
     }
@@ -152,7 +156,8 @@ impl Budget {
         self.memory
     }
 
-    /// Waits for a permit in `lane`, for work that the caller runs on its own thread.
+    /// Waits in the queue `lane` until a piece of work may run, and returns its permit. The caller runs the work on its
+    /// own thread.
     ///
     /// # Errors
     /// [`WorkError::QueueFull`].
@@ -160,7 +165,8 @@ impl Budget {
         self.queue.admit(lane, UNRESERVED_BYTES_MAX).await.ok_or(WorkError::QueueFull)
     }
 
-    /// Waits for a user's and a project's turn to scan many events or jobs.
+    /// Waits until this user and project may start a long scan of events or jobs. Hold both permits until the scan
+    /// ends.
     pub async fn admit_scan(&self, project: Option<ProjectId>, user: Option<UserId>) -> (Permit, OwnedSemaphorePermit) {
         let slot = self.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
         (slot, self.scans.clone().acquire_owned().await.expect("the semaphore is never closed"))
@@ -169,7 +175,8 @@ impl Budget {
     /// Like [`Budget::run`], for work on which an accepted job depends. Retries while the hub's storage or log fails.
     ///
     /// # Errors
-    /// Only those that the job has caused, so neither [`WorkError::QueueFull`] nor [`WorkError::Interrupted`].
+    /// Only errors that the job itself has caused. [`WorkError::QueueFull`] and [`WorkError::Interrupted`] are retried
+    /// instead.
     pub async fn run_for_job<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -196,7 +203,7 @@ impl Budget {
             self.crashes.clear(id);
             match outcome {
                 Err(error @ (WorkError::QueueFull | WorkError::Interrupted(_))) => {
-                    tracing::debug!(job = %id.0, %error, "work was interrupted; will retry");
+                    tracing::debug!(job = %id.0, %error, "the hub's work for a job was interrupted; will retry");
                 }
                 outcome => return outcome,
             }
@@ -205,9 +212,11 @@ impl Budget {
         }
     }
 
-    /// Runs `work` in its lane's turn, and again whenever it reserves more memory than it was granted.
+    /// Waits in the queue `lane`, and then runs `work`. If the work asks for more memory than it was granted, it is
+    /// stopped and run again with more.
     ///
-    /// Dropping the future stops the work the next time that it uses its [`Meter`]. Its memory counts until then.
+    /// Dropping the future stops the work the next time that it uses its [`Meter`]. Its memory stays reserved until
+    /// then.
     ///
     /// # Errors
     /// [`WorkError`].

@@ -1,10 +1,13 @@
-//! The fair queue, built from FIFO semaphores.
+//! The queue that shares a node's memory and threads fairly among the work of different projects. It is built from FIFO
+//! semaphores.
 //!
-//! Each project has one *lane* for each class of work. Only the first waiter of a lane queues for the shared memory, so
-//! lanes take turns, and large work is never overtaken there. While it waits, or while others' work fills that memory,
-//! each lane can still run one small piece of work in the *express* memory, which no single project can fill.
+//! Each project has one *lane*, a queue of its own, for each class of work. Only the first waiter of each lane queues
+//! for the shared memory, so lanes take turns, and large work is never overtaken there. A small reserve, the *express*
+//! memory, is kept apart. Even while the shared memory is full, each lane can run one small piece of work in the
+//! express memory, so no single project can fill it.
 //!
-//! A user's work first waits in a lane of their own, with the same limits, so their backlog is never ahead of a colleague.
+//! A user's work first waits in that user's own lane, which has the same limits. One user's backlog therefore cannot
+//! fill the project's lane ahead of a colleague's work.
 
 use forge_event::{ProjectId, UserId};
 use std::collections::BTreeMap;
@@ -19,7 +22,8 @@ pub(super) const EXPRESS_BYTES: u64 = 128 << 20;
 /// Maximum number of threads that work in the shared memory.
 const THREADS_MAX: usize = 32;
 
-/// A class of work. A project's long reductions do not hold up its own requests or result checks.
+/// A class of work. Each class has its own queue, so that a project's long reductions do not hold up its requests or
+/// result checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Class {
     /// Validation and dry runs, for which a client is waiting.
@@ -77,9 +81,10 @@ pub struct Lane {
 struct LaneLimits {
     waiting: Arc<Semaphore>,
     running: Arc<Semaphore>,
-    /// Held by the lane's first waiter while it queues for the shared memory.
+    /// Held by the first waiting piece of work in this queue while it waits for the shared memory, so that each queue
+    /// has only one waiter there.
     first: Arc<Semaphore>,
-    /// Held by the lane's one piece of work that is using the express memory.
+    /// Held by the one piece of work from this queue that is using the express memory, the reserve for small work.
     express: Arc<Semaphore>,
 }
 
@@ -93,7 +98,8 @@ pub(super) struct Queue {
     express: Arc<Semaphore>,
 }
 
-/// The right to run, with some memory. Dropping it frees both.
+/// Permission for one piece of work to run with a certain amount of memory. Dropping it frees the work's slot and its
+/// memory.
 #[derive(Debug)]
 pub struct Permit {
     units: u64,
@@ -129,7 +135,7 @@ impl Queue {
         }
     }
 
-    /// Returns the largest grant.
+    /// Returns the most memory, in bytes, that one piece of work can be granted.
     pub fn bytes_max(&self) -> u64 {
         self.shared_units * UNIT_BYTES
     }

@@ -46,13 +46,14 @@ use tracing::info;
 /// Timeout for connecting to a node and getting its answer.
 const ANSWER_TIMEOUT: Duration = round_trips(5);
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
-/// How often a reason to wait is logged again.
+/// How often the reason why this node is still waiting is logged again, if it has not changed.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How a node without data enters its cluster. `address` is its own among the declared ones.
+/// How a node without data enters its cluster: by founding it or by joining it. `address` is the node's own entry in
+/// the configured list of nodes.
 #[derive(Debug)]
 pub enum Entry {
-    /// The node has to found the cluster. The secret has what that needs.
+    /// The node has to create the cluster. The shared cluster secret contains what it needs for that.
     Found { address: String },
     /// The node has been admitted.
     Joined { address: String, welcome: JoinResponse },
@@ -67,9 +68,9 @@ enum Wait {
     Absent(String),
     #[error("{0} and {1} lead to the same node; declare each node once")]
     SameNode(String, String),
-    #[error("{0} was started with another list of nodes; give all nodes the same")]
+    #[error("{0} was started with another list of nodes; give all nodes the same list")]
     OtherList(String),
-    #[error("{0} is joining a cluster")]
+    #[error("{0} is joining a cluster, so a new one must not be founded")]
     Joining(String),
     #[error("no node has data, so {0} is going to found the cluster")]
     Founder(String),
@@ -85,21 +86,24 @@ enum Wait {
     NoLeader,
     #[error("cannot join through {0}: {1}")]
     Refused(String, String),
-    #[error("a node has changed since the last round")]
+    #[error("a node gave a different answer when it was asked again whether it has data")]
     Changed,
 }
 
-/// What each declared address has answered, or why it has not.
+/// For each address in the configured list of nodes, that node's answer to whether it has data, or why it did not
+/// answer.
 type Answers = BTreeMap<String, Result<Presence, String>>;
 
-/// What a node does after a round of answers.
+/// What a node without data does after asking all listed nodes: found the cluster, or join it through one of these
+/// addresses.
 #[derive(PartialEq, Eq, Debug)]
 enum Step {
     Found,
     JoinThrough(Vec<String>),
 }
 
-/// Returns the address of the node that has `own_key`, and its next step. Pure.
+/// Decides from the nodes' answers whether this node, which has `own_key`, founds the cluster, joins it or keeps
+/// waiting. Also returns the node's own address among the listed ones. Performs no I/O.
 fn decide(declaration: &Declaration, own_key: PublicKey, answers: &Answers) -> Result<(String, Step), Wait> {
     let present = || answers.iter().filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)));
     let absent = answers.iter().filter_map(|(address, answer)| Some(format!("{address} {}", answer.as_ref().err()?)));
@@ -143,11 +147,12 @@ fn decide(declaration: &Declaration, own_key: PublicKey, answers: &Answers) -> R
 /// A node that has no data yet.
 pub struct Newcomer<'a> {
     pub declaration: &'a Declaration,
-    /// Must connect with the node's own key, and accept connections for that and for the secret's identity.
+    /// The transport to the other nodes. It must connect with the node's own key, and accept connections both for that
+    /// key and for the key that is derived from the cluster secret.
     pub transport: &'a dyn JoinTransport,
     /// The node's own key, which must be new.
     pub public_key: PublicKey,
-    /// Returns the addresses that the node advertises, given its own among the declared ones.
+    /// Returns the addresses that the node advertises, given its own entry in the configured list of nodes.
     pub addresses_at: &'a (dyn Fn(&str) -> Addresses + Sync),
 }
 
@@ -203,7 +208,8 @@ impl Newcomer<'_> {
                 if is_confirmed { Ok(Entry::Found { address }) } else { Err(Wait::Changed) }
             }
             Step::JoinThrough(members) => {
-                // A request that is under way may yet give this node data, so it must not call itself empty meanwhile.
+                // The join request may succeed at any moment, so until it has ended, this node must not tell others
+                // that it has no data.
                 is_joining.store(true, Ordering::Relaxed);
                 let joined = self.join_through(&members, &address).await;
                 is_joining.store(joined.is_ok(), Ordering::Relaxed);
@@ -249,7 +255,8 @@ impl Newcomer<'_> {
     }
 }
 
-/// Says why a node has given no answer, in words that follow its address.
+/// Says why a node has not answered. The text is meant to follow the node's address, as in `hub2 does not answer
+/// over UDP`.
 fn describe_failure(error: &io::Error) -> String {
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
         // The handshake has failed, which it does if the node cannot present the secret's identity.

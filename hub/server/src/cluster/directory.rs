@@ -1,5 +1,5 @@
-//! Resolves node keys and addresses from the committed state, falling back to the seed list until the state has caught
-//! up.
+//! Looks up the keys and addresses of nodes in the committed state. Until the state has caught up, it falls back to the
+//! *seeds*, the list of members that the node was started with.
 
 use crate::handle::committed::CommittedWorld;
 use forge_event::NodeId;

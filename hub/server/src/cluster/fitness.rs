@@ -23,7 +23,8 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// A majority has to be out of reach at this many checks in a row, so that one slow round of polls moves no agents.
+/// The node counts as cut off only if it cannot reach a majority at this many checks in a row, so that one slow round
+/// of polls does not make its agents move to other nodes.
 const CUT_OFF_CHECKS_MIN: u32 = 12;
 
 /// Where a cluster keeps its files.
@@ -33,14 +34,16 @@ pub enum FileStorage {
     ObjectStore,
 }
 
-/// Returns whether a node's disk hangs, and the cluster would do better without that node.
+/// Returns whether a node should take itself out of service: its disk hangs, and a majority of the voters have disks
+/// that do much better.
 fn should_withdraw(own: &Report, topology: &Topology, voters: &BTreeSet<NodeId>) -> bool {
     if !own.slowest_disk.hangs() {
         return false;
     }
     let is_better = |other: &&Report| {
         if own.is_withdrawn {
-            // It takes less to stay out than to leave, so that a disk near the threshold does not come and go.
+            // A node that is already out of service stays out under a weaker condition, so that a disk near the
+            // threshold does not make it flap.
             !other.slowest_disk.hangs()
         } else {
             // Assume that the other disk has hung since its report. Disks that stall together then all stay in service.
@@ -84,9 +87,15 @@ pub async fn run(peers: Peers, file_storage: FileStorage) {
         match fitness {
             Fitness::Withdrawn => {
                 let directory = own.slowest_disk.directory.name();
-                warn!(directory, "the disk hangs; leaving the work to the other nodes until it responds");
+                warn!(
+                    directory,
+                    "the disk hangs; this node is leaving the work to the other nodes until its disk responds"
+                );
             }
-            Fitness::CutOff => warn!("cannot reach a majority of the nodes; sending agents to the others"),
+            Fitness::CutOff => warn!(
+                "this node cannot reach a majority of the nodes; disconnecting its agents so that they move to other \
+                 nodes"
+            ),
             Fitness::Fit => info!("this node is back in service"),
         }
     }

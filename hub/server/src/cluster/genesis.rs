@@ -16,17 +16,17 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum FoundError {
     #[error("the log is not empty: this directory already belongs to a cluster")]
     NotEmpty,
-    #[error("failed to create the log")]
+    #[error("failed to create the log of the new cluster")]
     Bootstrap(#[from] MembershipError),
-    #[error("the genesis batch was not committed ({0:?}); delete the directory and try again")]
+    #[error("the new cluster's first events were not committed ({0:?}); delete the data directory and try again")]
     NotCommitted(Appended),
-    #[error("the genesis batch was rejected: {0}")]
+    #[error("the new cluster's first events were rejected: {0}")]
     Rejected(Rejection),
     #[error("timed out waiting for the node to become leader of the new cluster")]
     Deadline,
 }
 
-/// Creates a single-node cluster and commits its genesis batch.
+/// Creates a single-node cluster and commits its first batch of events, the *genesis batch*.
 ///
 /// # Errors
 /// [`FoundError`]. The data directory is unusable afterwards.

@@ -1,4 +1,5 @@
-//! The health of the nodes and the failure tolerance, which cover files, disks and links as well as the log.
+//! Determines the health of each node, and how many node failures the cluster can tolerate. Both take files, disks and
+//! network links into account, as well as the log.
 
 use super::peers::{MemberStatus, NodeInfo, Peers};
 use super::topology::Topology;
@@ -21,18 +22,20 @@ pub fn member_state(health: Health, info: Option<&NodeInfo>, status: &Status) ->
     }
 }
 
-/// Returns whether a node would be healthy, by its own account, if it kept up with the log.
+/// Returns whether a node's own report shows no problem. This ignores whether the node keeps up with the log, which
+/// only the leader can tell.
 pub(super) fn is_sound(info: &NodeInfo, status: &Status) -> bool {
     member_state(Health::Healthy, Some(info), status) == MemberState::Healthy
 }
 
 impl Peers {
-    /// Returns what a node has last said about itself, unless it has been silent since.
+    /// Returns the latest status that a node has reported about itself, or `None` if it has stopped responding since
+    /// then.
     pub fn info_of(&self, node: NodeId) -> Option<NodeInfo> {
         if node == self.hub.node() { Some(self.node_info()) } else { self.statuses().of(node).map(|seen| seen.info) }
     }
 
-    /// Returns the version of a connected node if it has another cluster format than this one.
+    /// Returns the version of a connected node if its cluster format differs from this node's, and otherwise `None`.
     pub fn incompatible_version(&self, node: NodeId) -> Option<Version> {
         self.hub.log().peer_version(node).filter(|version| version.format != self.hub.format())
     }
@@ -93,7 +96,8 @@ impl ClusterHealth<'_> {
         member_state(health, info.as_ref(), &self.status)
     }
 
-    /// Returns how many voters can fail for good without the loss of the quorum or of a file.
+    /// Returns the size of the quorum, the number of healthy voters, and how many voters could fail permanently without
+    /// losing the quorum or any file.
     pub fn quorum(&self) -> Quorum {
         let voters = self.status.voters();
         let is_member = |node| self.peers.hub.read(|world| world.cluster.node(node).is_some_and(|node| !node.removed));
@@ -102,7 +106,8 @@ impl ClusterHealth<'_> {
         for node in voters.iter().copied().filter(|node| is_member(*node)) {
             match self.state_of(node) {
                 MemberState::Healthy => healthy += 1,
-                // Such a node catches up as soon as one that it can reach becomes the leader.
+                // This node is cut off only from the current leader, and catches up as soon as a node that it can reach
+                // leads.
                 MemberState::Disconnected if self.topology.report(node).is_some_and(|report| report.is_sound) => {}
                 _ => continue,
             }

@@ -1,7 +1,8 @@
-//! On the leader, closes the open jobs whose clients have been silent for their idle timeout. Their tasks go on.
+//! On the leader, closes each open job (one to which tasks can still be added) whose client has been silent for the
+//! job's idle timeout. The job's existing tasks keep running.
 //!
-//! Keepalives stay out of the log. A new leader therefore starts every timeout again. It counts intervals
-//! instead of reading a clock, so that its own stalls do not count.
+//! Clients' keepalives are not written to the log, so a new leader starts every timeout again. The leader counts
+//! intervals instead of reading a clock, so that the time for which it stalls does not count.
 
 use super::peers::Peers;
 use forge_event::{DurationMs, JobChange, JobChanged, JobId};
@@ -11,7 +12,8 @@ use std::time::Duration;
 
 const INTERVAL: DurationMs = DurationMs(2_000);
 
-/// How long a job has had neither a keepalive nor an addition.
+/// How long an open job has gone without a keepalive from its client and without new tasks. `task_count` is used to
+/// detect new tasks.
 struct Silence {
     task_count: u64,
     lasted: DurationMs,

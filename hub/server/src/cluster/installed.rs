@@ -1,4 +1,4 @@
-//! What a node can ask the program that would replace it.
+//! Lets a running node question the newly installed program that will replace it in an upgrade.
 
 use forge_adapters::Registry;
 use forge_api::requests::UpgradeTarget;
@@ -13,11 +13,12 @@ pub trait Installed: Send + Sync {
     /// Returns the program's version.
     fn version(&self) -> BoxFuture<'_, Result<Version, String>>;
 
-    /// Has the program import a copy of the state, without changing any file.
+    /// Has the installed program import a copy of the state as a dry run of the upgrade. No file is changed.
     fn trial(&self, state: World) -> BoxFuture<'_, Result<Trial, String>>;
 }
 
-/// The outcome of importing a copy of the state. Its JSON form is frozen, because the previous release reads it.
+/// The outcome of a dry run of an upgrade, in which the new program imports a copy of the state. Its JSON form must
+/// never change, because the previous release reads it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Trial {
     /// The digest of the imported state.
@@ -27,7 +28,8 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// Imports a state into `format`.
+    /// Converts `state` to the cluster format `format`, as an upgrade would, and checks that this build can continue
+    /// its unfinished jobs.
     ///
     /// # Errors
     /// If the state's format is too old, or this build cannot continue one of its jobs.
@@ -49,7 +51,8 @@ fn own_adapters() -> BTreeSet<(String, u16)> {
     adapters
 }
 
-/// Describes this build, as `version`, to the nodes that it is to replace.
+/// Describes this build, which has this `version`, to running nodes, so that they can check whether they can be
+/// upgraded to it.
 pub fn as_target(version: Version) -> UpgradeTarget {
     let adapters = own_adapters().iter().map(|(kind, version)| adapter_name(kind, *version)).collect();
     UpgradeTarget { release: version.release.to_string(), cluster_format: version.format, adapters }
@@ -60,7 +63,8 @@ pub(super) fn adapter_name(kind: &str, version: u16) -> String {
     format!("{kind}/{version}")
 }
 
-/// Returns the kinds whose jobs, as this build submits them, another program cannot continue.
+/// Returns the job kinds for which another build lacks the adapter version that this build uses. That build could not
+/// continue jobs of these kinds.
 pub(super) fn incompatible_kinds(has_adapter: impl Fn(&str, u16) -> bool) -> Vec<String> {
     let is_missing = |kind: &String| Registry.newest(kind).is_some_and(|adapter| !has_adapter(kind, adapter.version()));
     Registry.kinds().into_iter().map(String::from).filter(is_missing).collect()

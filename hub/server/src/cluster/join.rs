@@ -39,7 +39,7 @@ pub struct JoinRequest {
     pub addresses: Addresses,
 }
 
-/// A node's answer to a frame that has nothing but the proof of the cluster's secret.
+/// A node's answer when another node, which has proved that it knows the cluster secret, asks whether it has data.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(super) struct Presence {
     /// The node's own key. A node without data has a new one whenever it starts.
@@ -79,7 +79,7 @@ pub enum JoinError {
     Spent,
     #[error("the join token is unknown, has expired or was revoked; create a new one with `forge invite --node`")]
     Unknown,
-    #[error("the cluster rejected the request: {0}")]
+    #[error("the cluster rejected the request to join: {0}")]
     Rejected(String),
     #[error("the new node takes the place of {node}, which cannot be removed yet: {reason}")]
     CannotReplace { node: NodeId, reason: String },
@@ -138,7 +138,7 @@ pub struct JoinServer {
     pub transport: Arc<dyn JoinTransport>,
     /// This node's own key.
     pub public_key: PublicKey,
-    /// `None` unless this node was started as part of a declared cluster.
+    /// The configured list of nodes and their shared secret. `None` unless this node was started with them.
     pub declaration: Option<Declaration>,
     pub cluster_name: String,
     /// See [`JoinResponse::shared_settings`].
@@ -157,7 +157,8 @@ impl JoinServer {
         self.peers.hub()
     }
 
-    /// Returns this node's declaration if `proof` shows that its sender has the same secret.
+    /// Returns the configured list of nodes and their shared secret, if `proof` shows that its sender knows that
+    /// secret.
     fn declaration_for(&self, proof: &[u8]) -> Option<&Declaration> {
         self.declaration.as_ref().filter(|declaration| declaration.secret.is_proof(proof))
     }
@@ -198,7 +199,8 @@ impl JoinServer {
 
     /// Checks that a node may join. Returns the digest of its token, or `None` if it has the cluster's secret.
     async fn authenticate(&self, secret: &Secret, public_key: PublicKey) -> Result<Option<Digest>, JoinError> {
-        // Every node answers to the key that is derived from the secret, so that key would seem to be at every address.
+        // Every node accepts connections for the key that is derived from the secret. A new node with that key would
+        // therefore seem to be at every member's address.
         if self.declaration.as_ref().is_some_and(|declared| declared.secret.identity().public_key() == public_key) {
             return Err(JoinError::Rejected("a node must join with a key of its own".into()));
         }
@@ -210,7 +212,8 @@ impl JoinServer {
             }
             return Err(JoinError::NotDeclared(Vec::from_iter(nodes.iter().cloned()).join(", ")));
         }
-        // The rules check the token again. This check comes before a member is removed on the token's account.
+        // The rules check the token again on admission. Check it here too, so that an invalid token cannot get a member
+        // removed.
         let token = node_token_digest(secret);
         let now = self.hub().clock().now();
         let checked = self.hub().read(|world| {
@@ -263,7 +266,8 @@ impl JoinServer {
         Ok(())
     }
 
-    /// Returns the response for the member that has this key, if there is one.
+    /// Builds the response to a successful join for the member that has this public key. Returns `None` if no member
+    /// has it.
     fn welcome(&self, public_key: PublicKey, ca: &CaPem) -> Option<JoinResponse> {
         let members = self.hub().read(SeedNode::all);
         let node = members.iter().find(|member| member.public_key == public_key)?.node;

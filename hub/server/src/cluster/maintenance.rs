@@ -41,7 +41,8 @@ pub async fn run(peers: Peers, metrics: Arc<Metrics>, snapshot_entries: Option<N
     );
 }
 
-/// Passes leadership on to another voter whenever this node has it. For a node that cannot accept writes yet.
+/// Transfers leadership to another voter whenever this node is elected. A node runs this while it is starting and
+/// cannot accept writes yet.
 pub async fn decline_leadership(log: &dyn Log) -> Infallible {
     let mut role = log.role();
     // An error means the log has shut down.
@@ -70,7 +71,8 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
         update_metrics(hub, metrics, &mut counted_head);
         report_segments(hub, &status).await;
         snapshot_and_purge(hub, &status, snapshot_entries).await;
-        // A leader that has withdrawn would blame the others for its own silence.
+        // Skip this if the leader has taken itself out of service for a hanging disk. It would report the other nodes
+        // as silent when the fault is its own.
         if hub.is_leader() && hub.fitness() != Fitness::Withdrawn {
             log_silent_nodes(peers, &status, &mut silent_nodes);
             log_stalled_nodes(&status, &mut stalled_nodes);
@@ -91,8 +93,8 @@ fn update_metrics(hub: &Hub, metrics: &Metrics, counted: &mut Head) {
     *counted = head;
 }
 
-/// Counts the events after index `counted` up to `last`. Those of earlier incarnations are left out, and with them the
-/// indices that a recovery skipped.
+/// Counts the events after index `counted` up to `last`. Events from before the cluster's latest recovery or restore,
+/// at index `incarnation`, are left out, and so are the indices that the recovery skipped.
 fn events_between(counted: u64, last: u64, incarnation: EventIndex) -> u64 {
     last.saturating_sub(counted.max(incarnation.0.saturating_sub(1)))
 }
@@ -148,7 +150,8 @@ async fn update_members(peers: &Peers, status: &Status) {
     }
 }
 
-/// Opens a declared cluster for work, once all the nodes that it was founded for vote.
+/// For a cluster that was founded with a fixed list of nodes, records that it has formed once that many nodes are
+/// voters. The cluster accepts no work before that.
 async fn report_formation(hub: &Hub, status: &Status) {
     let Some(awaited_count) = hub.read(|world| world.cluster.awaited_voter_count()) else { return };
     let voters = Vec::from_iter(status.voters());
@@ -160,7 +163,8 @@ async fn report_formation(hub: &Hub, status: &Status) {
     }
 }
 
-/// Returns whether a removed node has no file left to hand over, or no longer can.
+/// Returns whether a removed node may leave the Raft group: either a majority of the voters have copied its files, or
+/// it has been silent for too long to hand them over.
 fn may_leave(peers: &Peers, status: &Status, leaving: &PeerStatus) -> bool {
     let voters = || status.members.iter().filter(|member| member.voter);
     let voters_with_its_files = voters()
@@ -241,7 +245,7 @@ async fn report_lost_nodes(hub: &Hub, status: &Status) {
     }
 }
 
-/// Reports the next segment that this node has archived.
+/// Records in the log that this node has archived its next log segment, if there is one that it has not reported yet.
 async fn report_segments(hub: &Hub, status: &Status) {
     if status.incomplete {
         return;

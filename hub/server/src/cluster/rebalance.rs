@@ -1,27 +1,32 @@
-//! Spreads the agents over the nodes again after one has started.
+//! Spreads the agents evenly over the nodes again after a node has started.
 //!
-//! An agent connects to the nearest node, and to a random one among equals, so it is enough to have it connect again. Each
-//! is asked at most once for each start, because it may have good reasons to come back.
+//! An agent connects to the nearest node, and to a random one among equally near nodes, so it is enough to make it
+//! reconnect. Each agent is asked to reconnect at most once after each start of a node, because it may have good
+//! reasons to come back to the same node.
 
 use super::peers::{Peers, RunId};
 use forge_event::EventIndex;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A node may exceed the mean number of sessions by a tenth, plus this many.
+/// A node sheds agents only if its number of agent sessions exceeds the mean of all nodes by more than a tenth plus
+/// this many.
 const EXCESS_COUNT_MAX: usize = 16;
-/// Each interval moves at most the node's sessions divided by this, and at most [`MOVES_MAX`].
+/// In each interval, a node asks at most its number of sessions divided by this to reconnect, and never more than
+/// [`MOVES_MAX`].
 const MOVES_DIVISOR: usize = 25;
 const MOVES_MAX: usize = 100;
 
-/// Returns how many of a node's `own_count` sessions should connect again now.
+/// Returns how many of the `own_count` agents on this node should be asked to reconnect now, so that they spread over
+/// the nodes.
 fn move_count(own_count: usize, total_count: usize, node_count: usize) -> usize {
     let mean = total_count / node_count;
     let excess = own_count.saturating_sub(mean + mean / 10 + EXCESS_COUNT_MAX);
     excess.min(own_count.div_ceil(MOVES_DIVISOR)).min(MOVES_MAX)
 }
 
-/// Runs until the future is dropped. `redial` ends up to a number of this node's sessions that began by an event.
+/// Asks agents to reconnect whenever this node has too many of them, until the future is dropped. `redial(count,
+/// index)` must end up to `count` of this node's sessions that began no later than event `index`.
 pub async fn run(peers: Peers, redial: impl Fn(usize, EventIndex)) {
     let hub = &peers.hub;
     let mut known_runs: Vec<RunId> = Vec::new();

@@ -17,7 +17,8 @@ use std::io;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Sent over an unauthenticated [`LinkKind::Join`] link. Join requests are always longer.
+/// The frame with which a node asks another whether it has been removed. It is sent over an unauthenticated
+/// [`LinkKind::Join`] link, and cannot be confused with a join request, which is always longer.
 pub const REMOVAL_REQUEST: &[u8] = &[0];
 const REMOVED: &[u8] = &[1];
 const NOT_REMOVED: &[u8] = &[0];
@@ -29,12 +30,14 @@ const RESPONSE_TIMEOUT: Duration = forge_network::round_trips(3);
 pub struct StillNeeded {
     pub detail: String,
     pub fix: &'static str,
-    /// Whether enough nodes will be healthy once they have copied their files.
+    /// Whether the removal will be possible once the remaining nodes have finished copying files, so that it is enough
+    /// to wait.
     pub is_syncing: bool,
 }
 
-/// Checks that `node` can be removed: a majority of the remaining voters must be healthy, and so have every file.
-/// A voter must also leave two of them behind, unless only one node remains.
+/// Checks that `node` can be removed: a majority of the remaining voters must be healthy, which includes having every
+/// file. If `node` is a voter, at least two healthy voters must also remain, unless the cluster shrinks to a single
+/// node.
 ///
 /// # Errors
 /// If the removal would put the quorum or a file at risk.
@@ -59,7 +62,8 @@ pub async fn check(peers: &Peers, node: NodeId) -> Result<(), StillNeeded> {
         let health =
             leader_view.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
         let state = match member_state(health, Some(&info), &status) {
-            // A learner counts only once it votes, which is worth waiting for.
+            // A node that does not vote yet counts as syncing, because it is about to be promoted, and waiting will
+            // help.
             MemberState::Healthy | MemberState::Lagging if !voters.contains(other) => MemberState::Syncing,
             state => state,
         };

@@ -1,8 +1,8 @@
 //! The secret that the nodes of a [declared](super::declared) cluster share.
 //!
-//! Two values are derived from it. One is a key pair that every node can present in a TLS handshake, which proves to a
-//! new node that it has reached a holder of the secret. Only then does the new node send the other value, which proves
-//! the same of itself. So a stranger who answers at a node's address learns nothing.
+//! Two values are derived from the secret. The first is a key pair that every node can present in a TLS handshake,
+//! which proves to a new node that it has reached a holder of the secret. Only then does the new node send the second
+//! value, which proves that it holds the secret too. So a stranger who answers at a node's address learns nothing.
 //!
 //! The secret is needed only to found a cluster and to join it. Members know each other by their own keys, and neither
 //! the log nor the data directory has the secret, so each node can be given a new one whenever it restarts.
@@ -18,7 +18,8 @@ use std::str::FromStr;
 
 const PREFIX: &str = "fc_";
 
-/// What every node of a declared cluster is started with.
+/// The list of nodes and the shared secret with which every node of a *declared* cluster is started. Such a cluster
+/// forms by itself, without join tokens.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Declaration {
     /// The address at which each node listens for its peers, as `HOST:PORT`.
@@ -30,11 +31,13 @@ pub struct Declaration {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSecret {
     seed: [u8; 32],
-    /// `None` if the secret was made for a cluster that exists already. Such a secret never founds one.
+    /// The credentials that are needed to found a new cluster. `None` if the secret was made for a cluster that exists
+    /// already, so that it can be used only to join.
     pub founding: Option<Founding>,
 }
 
-/// What the clients and agents of a cluster are given before it exists, as far as its first node has to know that.
+/// What the first node needs to know about the credentials that were handed to clients and agents before the cluster
+/// existed.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Founding {
     /// The REST CA's certificate and key, in PEM format.

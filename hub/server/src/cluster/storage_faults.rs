@@ -1,6 +1,8 @@
-//! On the leader, records in the log whether the cluster can store and serve files, so that the rules let jobs wait.
+//! On the leader, records in the log whether the cluster can store and serve files, so that jobs wait during a storage
+//! fault instead of failing.
 //!
-//! A leader whose fault the other nodes do not share hands over instead, because it plans and reduces on its own disk.
+//! If only the leader has the fault, it also transfers leadership, because it uses its own disk to plan jobs and to
+//! combine their results.
 
 use super::peers::{NodeInfo, Peers};
 use super::voters;
@@ -14,7 +16,8 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// With less free space than this, a node keeps the rest for the work that has started, and for deletions.
+/// With less free space than this on its log's disk, a node counts as full. The remaining space is kept for work that
+/// has already started, and for deletions.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 /// How long a leader with a storage fault waits before it hands over leadership, if it can still write to its log. In
 /// that time, the other nodes may report the same fault, which would make a handover pointless.
@@ -50,7 +53,8 @@ pub(super) async fn run(peers: &Peers) {
     let mut last_healthy_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        // A leader whose disk hangs is still here only if no other node would do better.
+        // A leader whose disk hangs normally steps down. If it still leads, no other node would do better, so report
+        // the hang.
         let hang = if hub.disks().slowest().hangs() { Some(StorageFault::DiskFailing) } else { None };
         let own_fault = fault_of(&peers.node_info()).max(hang);
         if own_fault.is_none() {
@@ -82,7 +86,7 @@ pub(super) async fn run(peers: &Peers) {
 }
 
 impl Peers {
-    /// Returns a sentence about the fullest disk, if one is short of space.
+    /// Returns a warning about the node with the least free disk space, or `None` if no node is short of space.
     pub fn disk_warning(&self) -> Option<String> {
         let members: Vec<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         let is_short = |node: &NodeId| self.blob_health(*node).is_some_and(|health| health.disk != DiskState::Ample);

@@ -1,4 +1,5 @@
-//! What a node knows about the whole cluster: which nodes are running, which links work, and who leads. Pure.
+//! What a node knows about the whole cluster: which nodes are running, which links work, and who leads. This module
+//! performs no I/O.
 //!
 //! A node's own view is not enough for a true status. The leader hears from both followers, and so cannot see that they
 //! have lost the link between them. A node that hears nothing from the leader cannot tell whether the leader is down,
@@ -7,8 +8,9 @@
 //!
 //! # Failure tolerance
 //!
-//! The cluster is certain to work while a majority of the voters are sound and can all reach each other. It *tolerates*
-//! n failures if such a majority remains whichever n nodes fail.
+//! The cluster is certain to work while a majority of the voters are *sound*, which means that they have working
+//! storage and all files, and can all reach each other. It *tolerates* n failures if such a majority remains whichever
+//! n nodes fail.
 //!
 //! Take three sound nodes, of which n2 and n3 cannot reach each other. Writes commit, because n1 and n2 are a connected
 //! majority. If n1 fails there is none, so the cluster tolerates no failure. With five nodes and the same broken link,
@@ -20,33 +22,35 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A report expires at this age. Each node that passes it on adds up to a second.
+/// A node's health report expires at this age. Each node that relays the report delays it by up to a second.
 pub const REPORT_AGE_MAX: Duration = Duration::from_secs(6);
-/// What a report says about the leader expires sooner, because it is wrong from the moment at which the leader fails.
+/// The age up to which a health report is trusted about who the leader is. This is shorter than `REPORT_AGE_MAX`,
+/// because that information is wrong as soon as the leader fails.
 const LEADER_AGE_MAX: Duration = Duration::from_secs(3);
-/// With broken links, the tolerance takes a search that grows exponentially, so it is reported as at most this.
+/// The highest failure tolerance that is reported if some links between nodes are broken. Computing it then takes a
+/// search whose cost grows exponentially.
 const SEARCHED_TOLERANCE_MAX: usize = 3;
 
-/// A node's description of itself.
+/// A node's description of its own health, and of which other nodes it can reach.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Report {
     pub node: NodeId,
     /// The time since the node made the report.
     pub age: Duration,
-    /// The nodes that have recently responded to it.
+    /// The nodes that have recently responded to this node's requests.
     pub reaches: BTreeSet<NodeId>,
-    /// Whether it has started so recently that it may not have contacted every node yet, or been contacted.
+    /// Whether the node has started so recently that it may not have contacted every other node yet, or been contacted.
     pub is_starting: bool,
-    /// The leader, if that has recently confirmed to the node that it has a majority.
+    /// The current leader, or `None` unless a leader has recently confirmed to this node that it has a majority.
     pub leader: Option<NodeId>,
     pub slowest_disk: DiskLatency,
-    /// Whether it has withdrawn from the cluster, because that disk hangs.
+    /// Whether the node has taken itself out of service, because its slowest disk hangs.
     pub is_withdrawn: bool,
-    /// Whether it can store entries and files, and has every file that it knows of.
+    /// Whether the node can store log entries and files, and has every file that it knows of.
     pub is_sound: bool,
 }
 
-/// The reports that have not expired, including this node's own.
+/// One node's picture of the whole cluster, made of the unexpired health reports of all nodes, including its own.
 #[derive(Debug)]
 pub struct Topology {
     reports: BTreeMap<NodeId, Report>,
@@ -66,7 +70,8 @@ impl Topology {
         self.reports.values()
     }
 
-    /// Returns a working leader that some node reports. A node that has heard from it more recently wins.
+    /// Returns the leader according to the most recent report that names a working one, or `None` if no recent report
+    /// does.
     pub fn leader(&self) -> Option<NodeId> {
         let recent = self.reports().filter(|report| report.age <= LEADER_AGE_MAX);
         recent.filter_map(|report| Some((report.age, report.leader?))).min().map(|(_, leader)| leader)
@@ -77,8 +82,9 @@ impl Topology {
         from != to && self.report(from).is_some_and(|report| !report.is_starting && !report.reaches.contains(&to))
     }
 
-    /// Returns whether two nodes can reach each other. A firewall may let only one of them connect to the other, which
-    /// does not count. If one of them has only just started, or has made no report, the word of either is enough.
+    /// Returns whether two nodes can reach each other. Both directions must work, since a firewall may block just one.
+    /// If either node has only just started or has made no report, it is enough that one of them reports reaching the
+    /// other.
     fn are_linked(&self, a: NodeId, b: NodeId) -> bool {
         let reaches = |from, to| self.report(from).is_some_and(|report| report.reaches.contains(&to));
         let is_settled = |node| self.report(node).is_some_and(|report| !report.is_starting);
@@ -96,8 +102,8 @@ impl Topology {
         pairs.filter(|[a, b]| !self.are_linked(*a, *b))
     }
 
-    /// Returns how many of the `sound` voters can fail, such that `majority` of the rest can still all reach each
-    /// other. That is 0 if there is no such majority even now.
+    /// Returns how many of the healthy voters in `sound` can fail, such that `majority` of the rest can still all reach
+    /// each other. That is 0 if there is no such majority even now.
     pub fn failure_tolerance(&self, sound: &[NodeId], majority: usize) -> usize {
         let spare_count = sound.len().saturating_sub(majority);
         if self.unlinked_pairs(sound).next().is_none() {
@@ -126,7 +132,7 @@ impl Topology {
         let followers = self.reports().filter(|report| report.leader == Some(leader));
         let others = followers.filter(|report| report.node != node && report.node != leader);
         let names = Vec::from_iter(others.map(|report| report.node.to_string())).join(" and ");
-        let contrast = if names.is_empty() { "it is working".into() } else { format!("{names} can") };
+        let contrast = if names.is_empty() { "the leader is working".into() } else { format!("{names} can") };
         format!("{node} cannot reach the leader {leader}, but {contrast}")
     }
 }

@@ -1,8 +1,10 @@
 //! Upgrades to the next cluster format.
 //!
-//! [`check`] changes nothing. Committing the [`barrier`] is the only step that the cluster takes together. From then
+//! [`check`] tests whether an upgrade is possible, and changes nothing. The upgrade starts with the [`barrier`], an
+//! event that ends the log in the old format. Committing it is the only step that the cluster takes together. From then
 //! on, each node restarts by itself once it is [`ready_to_switch`], so no coordinator has to survive. A node whose
-//! program cannot be replaced while it runs, as in a container, waits at the barrier until its operator replaces it.
+//! program cannot be replaced while it runs, as in a container, waits at the barrier until its operator replaces the
+//! program.
 
 pub use super::installed::{Installed, Trial, as_target};
 pub use forge_event::Version;
@@ -19,9 +21,9 @@ use futures::future::join_all;
 use std::time::Duration;
 use tracing::{debug, warn};
 
-/// How often a node that is waiting at the barrier looks for the new release.
+/// How often a node that is ready to switch checks whether the new release has been installed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most unfinished jobs that a check names.
+/// Maximum number of unfinished jobs that an upgrade check lists as obstacles.
 const NAMED_JOBS_MAX: usize = 20;
 
 /// Checks whether the cluster can switch to `target` or, without one, to the program that each node has installed.
@@ -69,7 +71,8 @@ pub async fn check(peers: &Peers, target: Option<&UpgradeTarget>) -> Result<Upgr
     Ok(upgrade)
 }
 
-/// Checks a release that the nodes know only from its description.
+/// Checks whether the cluster can be upgraded to a release that is not installed on the nodes, using only the
+/// description in `target`.
 async fn check_target(peers: &Peers, running: Version, members: Vec<NodeId>, target: &UpgradeTarget) -> Upgrade {
     let UpgradeTarget { release, cluster_format, adapters } = target;
     let mut upgrade =
@@ -78,7 +81,9 @@ async fn check_target(peers: &Peers, running: Version, members: Vec<NodeId>, tar
         return upgrade;
     }
     if running.format.checked_add(1) != Some(*cluster_format) {
-        upgrade.obstacles.push(format!("the cluster runs {running}, so use a release with that format or the next"));
+        upgrade
+            .obstacles
+            .push(format!("the cluster runs {running}, so use a release with that cluster format or the next"));
         return upgrade;
     }
     upgrade.state = UpgradeState::Ready;
@@ -96,17 +101,23 @@ async fn check_target(peers: &Peers, running: Version, members: Vec<NodeId>, tar
     upgrade
 }
 
-/// Returns an obstacle for each node whose files the next release would refuse, because they do not end at the barrier.
+/// Returns a message for each node that has not yet saved its state up to `barrier`, the event that started the
+/// upgrade. The next release would refuse such a node's files.
 async fn unprepared_nodes(peers: &Peers, members: Vec<NodeId>, barrier: EventIndex) -> Vec<String> {
     let obstacle = async |node| {
         let has_saved = Participant::ask(peers, node).await.is_ok_and(|participant| participant.offer.last >= barrier);
         let is_replaced = peers.incompatible_version(node).is_some();
-        if has_saved || is_replaced { None } else { Some(format!("{node} has not saved its state yet")) }
+        if has_saved || is_replaced {
+            None
+        } else {
+            Some(format!("{node} has not saved its state yet for the next release"))
+        }
     };
     join_all(members.into_iter().map(obstacle)).await.into_iter().flatten().collect()
 }
 
-/// Returns the members that have answered the first round of a check, and an obstacle for each of the others.
+/// Runs the first round of an upgrade check on all members. Returns the members that have answered, and an error
+/// message for each of the others.
 async fn ask_all(peers: &Peers, members: Vec<NodeId>) -> (Vec<Participant>, Vec<String>) {
     let answers = join_all(members.iter().map(|node| Participant::ask(peers, *node))).await;
     let mut participants = Vec::new();
@@ -172,7 +183,7 @@ fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
             installed: installed.release.to_string(),
         });
         let fix = if !allowed_formats.contains(&installed.format) {
-            format!("the cluster runs {running}, so install a release with that format or the next")
+            format!("the cluster runs {running}, so install a release with that cluster format or the next")
         } else if installed.format != target.format {
             format!("install {} at the path from which the node was started", target.release)
         } else {
@@ -183,8 +194,8 @@ fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
     upgrade
 }
 
-/// Adds an obstacle for each trial import that failed, or that differs from the first successful one. `trials` is in
-/// the order of `upgrade.nodes`.
+/// Adds an obstacle to the upgrade for each node whose trial import of the state failed, or gave a different outcome
+/// than the first successful one. `trials` is in the order of `upgrade.nodes`.
 fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
     let mut first: Option<(&str, Trial)> = None;
     for (NodeReleases { id, .. }, trial) in upgrade.nodes.iter().zip(trials) {
@@ -204,7 +215,8 @@ fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
     }
 }
 
-/// Returns an obstacle for each voter that is not healthy, and for a membership change in progress.
+/// Returns the reasons why the cluster's health prevents an upgrade: one for each voter that is not healthy, and one if
+/// a membership change is in progress.
 async fn unhealthy_voters(peers: &Peers) -> Vec<String> {
     peers.refresh().await;
     let health = peers.health(peers.current_member_statuses().await.unwrap_or_default());
@@ -231,8 +243,8 @@ pub fn mismatch(peers: &Peers, node: NodeId) -> Option<String> {
     Some(format!("{node} runs {theirs}, but {here} runs {ours}; install {} on {outdated}", ours.max(theirs).release))
 }
 
-/// Resolves once this node has stored the last state of its format, and a program with the next format is installed.
-/// The node must then shut down, and start that program.
+/// Resolves once this node has saved its final state in the current cluster format, and a program with the next format
+/// is installed. The node must then shut down, and start that program.
 pub async fn ready_to_switch(peers: &Peers) {
     if peers.hub.log().handover().await.is_err() {
         // The log has stopped, which ends the node in another way.

@@ -1,7 +1,8 @@
-//! Chooses the voters, given the leader's view of the cluster. Pure.
+//! Chooses which nodes vote in Raft, given the leader's view of the cluster. This module performs no I/O.
 //!
-//! A member votes from when it has caught up until it is removed. A removed node keeps its vote while the cluster would
-//! otherwise fall back to one disk, unless the operator has removed every node but one.
+//! A member votes from when it has caught up until it is removed. A removed node keeps its vote for as long as the
+//! cluster would otherwise have only one voter, and so store writes on only one disk. That does not apply if the
+//! operator has removed every node but one.
 
 use forge_event::NodeId;
 use forge_log::{Health, PeerStatus, Status};
@@ -13,7 +14,7 @@ const HEARD_MS_MAX: u64 = forge_network::round_trips(2).as_millis() as u64;
 const LAG_MAX: u64 = 64;
 /// A leader that is shutting down does not wait for a voter that has been silent or stalled for this long.
 const LOST_MS: u64 = 5_000;
-/// The fewest voters with which every write reaches a second disk.
+/// The smallest number of voters at which every committed write is stored on at least two disks.
 pub const REDUNDANT_MIN: usize = 2;
 
 /// Returns whether a learner is responsive and has caught up with the log.

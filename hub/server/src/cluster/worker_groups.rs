@@ -1,4 +1,5 @@
-//! Ends a client's idle Python workers, through the nodes that their agents are connected to.
+//! Stops a client's idle Python worker processes, by sending a request to their agents through the nodes that those
+//! agents are connected to.
 
 use super::peers::Peers;
 use crate::handle::Hub;
@@ -10,7 +11,8 @@ use forge_tasks::python::{WORKER_GROUP_SYNTAX, is_worker_group};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 
-/// Has agents end a group's idle workers, and returns whether all of them have confirmed that.
+/// Asks agents to stop a group's idle Python worker processes, and returns whether all of the agents have confirmed
+/// that. Only agents that may have run the project's tasks since `first_job` are asked.
 ///
 /// # Errors
 /// 400 if the group's name is malformed.

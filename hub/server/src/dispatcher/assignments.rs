@@ -1,6 +1,7 @@
 //! Builds the assignment for a lease and validates the result that comes back.
 //!
-//! Unlike other effects, an assignment needs no start record: `shard.assigned` serves as one.
+//! Other work outside the rules records its start in the log. Sending an assignment does not, because the
+//! `shard.assigned` event already serves as that record.
 
 use super::Dispatcher;
 use super::attachment::{Attachment, WithAttachment};
@@ -20,8 +21,8 @@ use std::time::Duration;
 
 /// Maximum number of jobs cached per session. An agent rarely works on more at once.
 const JOBS_MAX: usize = 8;
-/// Maximum size of a task's result that is checked on the session task. Matching its paths takes up to 1,024 steps per
-/// byte.
+/// Maximum size of a task's result that is checked directly in the session's async task. Larger results are checked
+/// elsewhere, because matching their paths against the output patterns takes up to 1,024 steps per byte.
 const SESSION_CHECK_BYTES_MAX: usize = 2048;
 /// The first task of a job in a session is sent with a list of the job's blobs up to this size, if there are at most
 /// `LISTED_BLOBS_MAX`. The agent can then fetch them together, instead of learning of each by reading another.
@@ -42,15 +43,15 @@ struct Job {
     uses_blobs: bool,
 }
 
-/// A per-session cache of jobs.
+/// One agent session's cache of the job data that it needs to build assignments and check results.
 #[derive(Default)]
 pub struct JobCache {
     jobs: BTreeMap<JobId, Job>,
 }
 
 impl JobCache {
-    /// Returns the digest of a lease's spec and its assignment, or `None` if the job is gone or this node has no
-    /// adapter for it.
+    /// Builds the assignment for a lease, and returns it with the digest of the spec. Returns `None` if the job is gone
+    /// or this node has no adapter for it.
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<(Digest, Assign)> {
         let hub = &dispatcher.hub;
         let is_first_of_job = !self.jobs.contains_key(&lease.job);
@@ -92,7 +93,8 @@ impl JobCache {
             && let Some(demand) = hub.read(demand)
         {
             resources = demand.resources();
-            // A verified task must have as many threads as its copies, so only the hub reserves the other CPUs.
+            // A shard that is suspected of crashing its agents runs alone. A verified task must use the same number of
+            // threads in every run, so it keeps its CPU count, and only the hub reserves the other CPUs.
             let is_verified_task = job.has_tasks && job.submitted.asks_for_verification();
             let is_suspect =
                 hub.read(|world| world.scheduler.history(lease.job, lease.shard).failed_attempts.is_suspect());
@@ -151,7 +153,8 @@ impl JobCache {
         Some(Checks { bits })
     }
 
-    /// Runs the adapter's fast checks on a result, and matches its attachment against it.
+    /// Runs the adapter's fast checks on a result. If small logs and files arrived with the result as its `attachment`,
+    /// also checks that they are what the result describes.
     ///
     /// # Errors
     /// The code with which the attempt fails, if it cannot have a result like this.
@@ -236,7 +239,7 @@ impl Blobs for Sizes<'_> {
     }
 }
 
-/// Set when a result references a blob that the agent did not upload.
+/// The bit in a result's failed checks that is set if the result refers to a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
 
 /// Returns the signed URLs for one attempt. `is_first_of_job` says that the job was not yet in the session's cache.
@@ -251,7 +254,8 @@ fn blob_access(
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let holder = Holder::Agent { agent, lease };
-    // A task can read all of its blobs with one query, so they are listed only in the job's first assignment.
+    // A task can read all of its job's blobs with one signed query, so they are listed only in the job's first
+    // assignment.
     let shard_blobs =
         if job.has_tasks && !is_first_of_job { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
@@ -300,20 +304,22 @@ pub struct BlobChecks {
     id: JobId,
     plan: Arc<[u8]>,
     shard: ShardIndex,
-    /// The result's attachment, which has been [matched](Attachment::matches) against it.
+    /// The small logs and files that arrived with the result. They have already been [matched](Attachment::matches)
+    /// against it.
     attachment: Option<Attachment>,
 }
 
 impl BlobChecks {
-    /// Returns the checks for a checkpoint, whose cells form shard 0 of `plan`, or `None` if the job is gone or uses no
-    /// blobs.
+    /// Returns the blob checks for a checkpoint, which is checked as if it were the result of shard 0 of `plan`.
+    /// Returns `None` if the job is gone or uses no blobs.
     pub fn for_checkpoint(hub: &Hub, lease: LeaseId, plan: Vec<u8>) -> Option<BlobChecks> {
         let job = Job::read(hub, lease).filter(|job| job.uses_blobs)?;
         Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0, attachment: None })
     }
 
-    /// Like [`BlobChecks::run`], but also checks the claimed digests of a task that is compared, and retries after a
-    /// storage failure for as long as the lease gives access to blobs.
+    /// Like [`BlobChecks::run`], with two additions. For a task of a verified job, it also checks that the digests in
+    /// the result match the uploaded files. After a storage failure, it retries for as long as the lease gives access
+    /// to blobs.
     ///
     /// # Errors
     /// As for `BlobChecks::run`.
@@ -341,9 +347,11 @@ impl BlobChecks {
         }
     }
 
-    /// Hashes what a task's result refers to, and returns the bits of the failed checks.
+    /// Hashes the files that a task's result refers to, compares them with the digests in the result, and returns the
+    /// bits of the failed checks.
     ///
-    /// Only the agent's own uploads count. It could otherwise confirm a result of which it knows just the digests.
+    /// Only the agent's own uploads count. Otherwise an agent could confirm another agent's result by copying its
+    /// digests, without having the files.
     async fn check_claims(
         &self,
         dispatcher: &Arc<Dispatcher>,
@@ -369,7 +377,8 @@ impl BlobChecks {
         super::checks::run(dispatcher, job, owner, digest, check).await
     }
 
-    /// Runs the checks and adds their bits to `checks`.
+    /// Runs the checks that read the result's blobs. Returns the result, and `checks` with a bit added for each check
+    /// that failed.
     ///
     /// # Errors
     /// If the checks could not run. This says nothing about whether the result is correct.
@@ -428,12 +437,13 @@ impl Job {
         })
     }
 
-    /// Returns whether a result may be compared by digests that its agent has computed.
+    /// Returns whether the hub has to verify the digests in a task's result. That is so in a verified job, where
+    /// results are compared by digests that the agents themselves have computed.
     fn has_claims_to_check(&self, result: &[u8]) -> bool {
         if !self.has_tasks || !self.submitted.asks_for_verification() {
             return false;
         }
-        // An empty log or value has no slice, but can still claim a digest.
+        // An empty log or value refers to no stored bytes, but the result can still state a digest for it.
         TaskResult::decode(result).is_some_and(|result| {
             result.outputs.count() > 0 || result.stdout.is_some() || matches!(result.value, Some(TaskValue::Stored(..)))
         })

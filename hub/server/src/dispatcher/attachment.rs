@@ -6,7 +6,8 @@ use forge_projections::adapter::{Blobs, Fault, MemoryCause, NoBlobs};
 use forge_protocol::limits::ATTACHMENT_BYTES_MAX;
 use forge_tasks::command::{TaskResult, check_stored};
 
-/// The contents of the only blob that a result names. Cheap to clone.
+/// The small logs, files and values that arrive with a task's result. Together they are the only blob that the result
+/// refers to. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Attachment {
     digest: Digest,
@@ -18,8 +19,9 @@ impl Attachment {
         Attachment { digest: Digest::of(&contents), contents: contents.into() }
     }
 
-    /// Returns whether this is the attachment that a valid result describes. If the task's copies are compared, the
-    /// digests of its files have to be right too.
+    /// Returns whether this attachment has the digest and size that `result` states. `is_compared` means that the
+    /// result will be compared with another run of the task, and then the digests of the individual files have to be
+    /// right too.
     pub fn matches(&self, task: ShardIndex, result: &TaskResult, is_compared: bool) -> bool {
         let has_claimed_digests = || check_stored(task, result, &WithAttachment(Some(self), &NoBlobs)).unwrap_or(false);
         (1..=ATTACHMENT_BYTES_MAX).contains(&self.contents.len())
@@ -28,7 +30,8 @@ impl Attachment {
     }
 }
 
-/// A blob store, with a result's attachment added if it has one.
+/// A view of a blob store that also serves the bytes that arrived with a result (its attachment) as if they were
+/// already a stored blob.
 pub(super) struct WithAttachment<'a>(pub Option<&'a Attachment>, pub &'a dyn Blobs);
 
 impl WithAttachment<'_> {

@@ -9,8 +9,8 @@ use forge_projections::Command;
 use forge_protocol::Checkpoint;
 use std::sync::Arc;
 
-/// Verifies a checkpoint, whose signature must cover `question`, and converts it to a fact. Returns `None` if it is
-/// unusable.
+/// Verifies a checkpoint from an agent, and converts it to a fact. Its signature must cover `question`, the digest of
+/// the assignment. Returns `None` if the checkpoint fails its checks or is not needed any more.
 ///
 /// # Errors
 /// A description of the protocol violation.
@@ -73,6 +73,6 @@ pub async fn record(dispatcher: Arc<Dispatcher>, fact: CheckpointReceived) {
     }
     // The leader rejects a checkpoint if its lease is over or it follows the previous one too closely.
     if let Err(error) = hub.command(Command::Fact(Event::from(fact).into())).await {
-        tracing::debug!(?error, "checkpoint not recorded");
+        tracing::debug!(?error, "failed to record an agent's checkpoint in the log");
     }
 }

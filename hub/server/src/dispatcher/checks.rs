@@ -1,4 +1,5 @@
-//! Runs the checks that read a result's blobs within the node's budget, and fails the jobs whose work crashes it.
+//! Runs the checks that read a result's blobs, within the node's limits on memory and time. Also fails any job whose
+//! work keeps crashing the node.
 
 use super::Dispatcher;
 use crate::budget::{Class, Crashes, Lane, Meter, WorkError};
@@ -58,7 +59,7 @@ pub async fn run(
         Err(WorkError::Crashed) => (FailureCode::EffectCrashed, String::new()),
         Err(WorkError::QueueFull | WorkError::Interrupted(_)) => (FailureCode::Overloaded, String::new()),
     };
-    tracing::warn!(%job, %code, detail, "failed to validate result");
+    tracing::warn!(%job, %code, detail, "failed to validate result: the hub could not complete its checks");
     Err(Fault::new(code, detail))
 }
 
@@ -79,7 +80,8 @@ async fn fail_job(hub: &Hub, job: JobId) -> bool {
 pub async fn report_crashes(hub: &Hub, crashes: &Crashes) {
     for work @ (job, _) in crashes.suspects() {
         if crashes.is_crash_cause(work) {
-            tracing::error!(%job, "this node died repeatedly during the same work; failing its job");
+            tracing::error!(%job, "this node died repeatedly during the same work for this job; failing the job to \
+                prevent further crashes");
             while !fail_job(hub, job).await {
                 tokio::time::sleep(RETRY_DELAY).await;
             }

@@ -17,7 +17,8 @@ use tokio::time::Instant;
 
 /// Timeout for receiving the request and for sending the response.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum time between two warnings about incompatible enrolments, which anyone can attempt.
+/// The minimum time between two warnings about enrolments by incompatible agents. Anyone can attempt one, and could
+/// otherwise flood the node's logs.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Logs enrolments by incompatible agents. It holds the time of the last warning.
@@ -63,7 +64,7 @@ pub(super) async fn serve(dispatcher: &Dispatcher, connection: &Connection, key:
 }
 
 enum Request {
-    /// The request was not decoded, because of its greeting.
+    /// The request was not decoded, because its greeting shows that the agent's release is incompatible with the hub.
     Incompatible(Mismatch),
     Enrol(Secret),
     ReplaceKey(AgentId, [[u8; 32]; 2]),

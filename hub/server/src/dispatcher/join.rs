@@ -30,7 +30,7 @@ pub(super) struct Joined<C: Connection> {
     pub control: ControlReader<C::Receiver>,
     pub send: C::Sender,
     pub registered: Registration,
-    /// Position of the last result in the agent's chain.
+    /// The position of the last result in the hash chain of the agent's results.
     pub position: u64,
     pub cpus: u32,
 }
@@ -140,7 +140,7 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
 
 /// Detects an agent that has missed one of its own sessions, because its data directory is a copy or was rolled back.
 ///
-/// It is turned away while the more recent copy is connected, so that the two cannot keep evicting each other.
+/// Such an agent is rejected while the more recent copy is connected, so that the two cannot keep evicting each other.
 fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
     let agent = hello.agent;
     let recorded = hub.read(|world| world.agents.get(agent).map(|record| (record.epoch, record.session.is_some())));

@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of connections per node, including handshakes in progress.
 const CONNECTIONS_MAX: usize = 65_536;
-/// When a whole fleet connects, those that are admitted must finish before their agents try a tunnel too. Refusing is
-/// cheap.
+/// Limits on concurrent QUIC handshakes. When thousands of agents connect at once, the admitted handshakes must finish
+/// before their agents give up on UDP and also try the WebSocket tunnel. Refusing the excess is cheap.
 const HANDSHAKES: HandshakeLimit = HandshakeLimit { retry_above: 256, max: 1024 };
 /// Maximum number of connection attempts waiting to be accepted.
 const INCOMING_MAX: usize = 4096;
@@ -81,8 +81,9 @@ impl AgentListener {
                 incoming = endpoint.accept() => {
                     let Some(incoming) = incoming else { break };
                     let in_progress = Arc::strong_count(&handshakes) - 1;
-                    // An agent uses the first node that completes a handshake. If this node turned it away only after
-                    // that, an agent that is nearest to this node would keep coming back.
+                    // Refuse before the handshake. An agent uses the first node that completes a handshake, so if this
+                    // node turned it away only afterwards, an agent that is nearest to this node would keep coming
+                    // back.
                     if endpoint.open_connections() >= CONNECTIONS_MAX || dispatcher.hub.refuses_agents() {
                         incoming.refuse();
                     } else if let Some(incoming) = HANDSHAKES.admit(incoming, in_progress) {
@@ -114,7 +115,7 @@ impl AgentListener {
     }
 }
 
-/// Serves agents whose datagrams arrive through the REST port.
+/// Serves agents that cannot use UDP, and instead send their QUIC datagrams through a WebSocket on the REST port.
 #[derive(Clone)]
 pub struct Tunnels {
     dispatcher: Arc<Dispatcher>,

@@ -86,7 +86,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// A node with this many sessions submits their signatures and reports together, at this interval.
+/// A node with at least this many agent sessions submits their signatures and reports only every
+/// `GROUP_COMMIT_INTERVAL`, so that they share a commit.
 const GROUP_COMMIT_SESSIONS_MIN: usize = 64;
 const GROUP_COMMIT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -138,7 +139,8 @@ impl Dispatcher {
         &self.sessions
     }
 
-    /// Waits until a fact that is not urgent should be submitted. In a large fleet, each would otherwise take a commit.
+    /// Waits until the next time at which this node submits facts that are not urgent. With many agents, each such fact
+    /// would otherwise need a commit of its own. Returns at once if the node has few agents.
     async fn next_group_commit(&self) {
         if self.sessions.count() >= GROUP_COMMIT_SESSIONS_MIN {
             let interval_count = self.started.elapsed().as_millis() / GROUP_COMMIT_INTERVAL.as_millis() + 1;
@@ -147,8 +149,8 @@ impl Dispatcher {
         }
     }
 
-    /// Spawns packing, crash reporting, event routing, load reporting and stale session cleanup. They run until `stop` is
-    /// cancelled.
+    /// Spawns the tasks that store results' attachments, report crashes, route events to sessions, record the agents'
+    /// load and clean up stale sessions. They run until `stop` is cancelled.
     pub fn spawn_background_tasks(&self, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
         let packing = self.packer.clone().run(self.hub.clone(), self.blobs.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(packing).map(drop));

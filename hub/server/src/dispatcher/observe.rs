@@ -1,4 +1,4 @@
-//! Records significant changes in the agents' links and loads in the log.
+//! Records significant changes in the agents' load, network latency and bandwidth in the log.
 
 use super::router::Sessions;
 use crate::handle::Hub;
@@ -6,7 +6,8 @@ use forge_event::{AgentLink, AgentsObserved, Observation};
 use forge_projections::Command;
 use std::time::Duration;
 
-/// How often agents' links are sampled. A distant agent's CPUs are partly idle until the scheduler knows its latency.
+/// How often the latency of the agents' connections is sampled. It should be short, because a distant agent's CPUs are
+/// partly idle until the scheduler knows its latency.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Load and bandwidth are sampled once in this many intervals.
 const ROUNDS: u32 = 5;
@@ -20,7 +21,7 @@ pub(super) fn quantise(load_permille: u32) -> u16 {
     ((load_permille.min(1000) + LOAD_STEP / 2) / LOAD_STEP * LOAD_STEP) as u16
 }
 
-/// Returns whether a link has changed by more than jitter would explain.
+/// Returns whether an agent's latency, bandwidth or use of the tunnel has changed by more than jitter would explain.
 fn differs(last: AgentLink, current: AgentLink) -> bool {
     // Two delays are apart if they differ by more than the minimum delay and by more than 1/divisor of the larger one.
     let is_apart = |a: u32, b: u32, divisor| a.abs_diff(b) > AgentLink::DELAY_US_MIN.max(a.max(b) / divisor);

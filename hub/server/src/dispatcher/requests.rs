@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent requests for logs to one agent, whose assignments need the remaining streams.
+/// Maximum number of concurrent requests to one agent for the output of its tasks. Each takes a stream, and the agent's
+/// assignments need the remaining streams.
 const LOG_READS_MAX: usize = 4;
-/// Requests to retire workers have a limit of their own, because they can take seconds.
+/// Maximum number of concurrent requests to one agent to stop idle Python workers. They have a limit of their own
+/// because they can take seconds.
 const RETIREMENTS_MAX: usize = 16;
 /// Maximum size of a response: one part of a log, plus room for the rest of its frame.
 const RESPONSE_BYTES_MAX: usize = LOG_PART_BYTES_MAX as usize + 64;

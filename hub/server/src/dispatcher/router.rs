@@ -37,7 +37,7 @@ pub enum SessionEvent {
         shards: Runs,
         reason: CancelReason,
     },
-    /// The scheduler wants this task back unless it has started.
+    /// The scheduler wants to move this task to another agent, so the agent should hand it back unless it has started.
     MoveRequested(LeaseId),
     /// The agent has to stop this task.
     PreemptionOrdered(LeaseId),
@@ -162,7 +162,8 @@ impl Sessions {
         Box::pin(async move { asked?.await })
     }
 
-    /// Has up to `count` agents connect again, of those whose sessions began by the event `joined_by`.
+    /// Makes up to `count` agents reconnect, so that they may choose another node. Only sessions that began no later
+    /// than event `joined_by` are affected.
     pub fn redial(&self, count: usize, joined_by: EventIndex) {
         let mut table = self.lock();
         for entry in table.entries.values_mut().filter(|entry| entry.joined <= joined_by).take(count) {
@@ -174,8 +175,8 @@ impl Sessions {
         self.lock().entries.values_mut().for_each(|entry| entry.notify(event()));
     }
 
-    /// Returns the current measurements of each agent for which `is_news` holds, given the values last recorded in the
-    /// log.
+    /// Returns the current load and network measurements of the agents for which they have changed enough to be
+    /// recorded. `is_news` decides that from the values last recorded in the log and the current ones.
     pub(super) fn observe(
         &self,
         quorum_delay: Duration,

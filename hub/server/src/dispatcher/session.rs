@@ -73,7 +73,8 @@ struct Session<'a, C: Connection> {
     submissions: FuturesUnordered<BoxFuture<'static, (SubmissionId, LeaderReply)>>,
     /// Position of the last result acknowledged to the agent.
     position: u64,
-    /// The position up to which the agent has seen its whole chain: at the session's start, or in its last signature.
+    /// The position up to which the agent is known to have every entry of its hash chain of results. It comes from the
+    /// start of the session, or from the agent's last signature.
     confirmed_position: u64,
     frame_buffer: Vec<u8>,
     started: Instant,
@@ -81,18 +82,19 @@ struct Session<'a, C: Connection> {
     release_at: Option<Instant>,
     timer: LazyTimer,
     last_report: Option<reports::LastReport>,
-    /// The raised time limits that this session has sent, for the leases in the last report.
+    /// The increased time limits that this session has already sent to the agent, for the leases in its last report.
     raised_times: BTreeMap<LeaseId, DurationMs>,
     /// Maximum number of unfinished streams, including those blocked by flow control. A well-behaved agent stays far
     /// below it.
     tasks_max: usize,
     /// Whether a checkpoint is being recorded.
     checkpoint_pending: bool,
-    /// Whether attachments have been queued since the last flush.
+    /// Whether this session has queued attachments (results' small files) for storage since it last flushed its output.
     has_packed: bool,
-    /// Has a permit for each byte of attachments that may wait here for their project to have room.
+    /// Limits the attachments (results' small files) that wait in this session while their project is at its memory
+    /// limit. There is one permit per byte.
     waiting_room: Arc<tokio::sync::Semaphore>,
-    /// When the agent may next ask about its cache.
+    /// The earliest time at which the agent may again ask which of its cached blobs have been deleted.
     cached_at: Instant,
     /// The projects to which the agent has proved that it once had access.
     granted_projects: BTreeSet<ProjectId>,
@@ -277,7 +279,8 @@ impl<'a, C: Connection> Session<'a, C> {
             Action::Cancel { lease, reason } => self.end_stream(lease, &HubToAgent::Cancel { reason }),
             Action::SalvageAck { lease } => Box::pin(self.acknowledge_salvage(lease)).await,
             Action::SignatureRejected { position } => {
-                tracing::warn!(agent = %self.agent, position, "signature does not match the agent's result chain");
+                tracing::warn!(agent = %self.agent, position, "the agent's signature does not match the agent's result \
+                    chain in the log");
                 Box::pin(self.send_control(&HubToAgent::SignatureRejected { position })).await;
             }
             Action::Close(code) => {
@@ -351,7 +354,8 @@ impl<'a, C: Connection> Session<'a, C> {
         if self.checkpoint_pending || !self.machine.holds(checkpoint.lease) {
             return;
         }
-        // The session may not have heard yet that the lease has ended, and its question changes after that.
+        // Check the lease in the state. The session may not have heard yet that the lease has ended, and the digest of
+        // the assignment can change after that.
         let lease = checkpoint.lease;
         let Some(question) = self.hub.read(|world| {
             if world.scheduler.leases().holds(self.agent, lease) {

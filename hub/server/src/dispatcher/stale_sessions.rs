@@ -11,8 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long a session may have no connection. While it lasts, the hub seems reachable and leases cannot pause, so it has
-/// to end about as soon as one whose connection has fallen silent.
+/// How long a session that is open in the log may have no connection before it is reported as lost. While a session is
+/// open, the hub counts as reachable, so it cannot pause leases for a network outage. This is therefore no longer than
+/// the timeout for a silent connection.
 const RECONNECT_GRACE: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
 /// Maximum number of sessions closed per pass.
 const REPORTED_MAX: usize = 256;
@@ -42,7 +43,7 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
         for (agent, epoch) in due.take(REPORTED_MAX) {
             let fact = AgentLost { agent, epoch, reason: LostReason::Disconnected };
             if let Err(error) = hub.command(Command::Fact(fact.into())).await {
-                tracing::debug!(%agent, ?error, "failed to record lost session");
+                tracing::debug!(%agent, ?error, "failed to record that an agent's session has lost its connection");
             }
         }
     }

@@ -41,7 +41,7 @@ pub(super) enum StreamResult<C: Connection> {
         outcome: Result<(Vec<u8>, Checks), Fault>,
         attachment: Option<Attachment>,
     },
-    /// A valid result, and where its attachment has been stored.
+    /// A valid result, and where the small logs and files that came with it were stored, or why they could not be.
     Packed {
         delivery: Delivery,
         place: Result<Place, PackError>,
@@ -64,7 +64,8 @@ pub(super) async fn open<C: Connection>(connection: C, lease: LeaseId, frame: Ve
     }
 }
 
-/// Completes a partial write. `recv` is set if the frame is an assignment.
+/// Writes the rest of a frame of which `sent_bytes` have already been sent. `recv` is set if the frame is an
+/// assignment, to which the agent will respond.
 pub(super) async fn write<C: Connection>(
     lease: LeaseId,
     mut send: C::Sender,
@@ -137,7 +138,9 @@ pub(super) fn explain_code(code: FailureCode) -> &'static str {
         FailureCode::NoAnswer => "the agent closed the stream without sending a result",
         FailureCode::TooLargeInline => "the result exceeds the 64 KiB limit for inline results",
         FailureCode::DigestMismatch => "the result does not match its digest",
-        FailureCode::QuestionMismatch => "the result answers other work than the agent was given",
+        FailureCode::QuestionMismatch => {
+            "the result's assignment digest does not match the assignment that the agent was given"
+        }
         FailureCode::BlobUnreadable => "the hub could not read the blobs referenced by the result",
         _ => "the hub could not validate the result",
     }

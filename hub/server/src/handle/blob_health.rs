@@ -5,15 +5,18 @@ use forge_log::Status;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// What a node found when it last compared its disk with the log, and how far it has repaired the difference.
+/// The outcome of a node's last comparison of its stored blobs with those that the log refers to, and its progress in
+/// copying the missing ones.
 ///
-/// A blob is acknowledged once a majority of the voters has it. That majority is gone if a disk is replaced or the voters
-/// change, so a node counts towards the failure tolerance only after it has checked under the current voters.
+/// A blob is acknowledged once a majority of the voters has it. That may stop being true if a disk is replaced or the
+/// voters change. A node therefore counts towards the failure tolerance only after it has checked its blobs under the
+/// current set of voters.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 pub struct BlobHealth {
     /// The voters at the time of the comparison, or `None` if there has been none since the node started.
     pub voters: Option<Vec<NodeId>>,
-    /// The removed nodes after whose removal this node has verified the contents of its files.
+    /// The removed nodes for which this node has verified the contents of its own files since the removal. A removed
+    /// node may leave once a majority of the voters list it here.
     pub verified_for: BTreeSet<NodeId>,
     /// The number of blobs that the node should have. It is 0 with an object store.
     pub total_count: u64,
@@ -22,7 +25,7 @@ pub struct BlobHealth {
     pub missing_bytes: u64,
     /// The number of missing blobs that the node has failed to copy.
     pub blocked_count: u64,
-    /// The blobs that no node has. They do not count as missing.
+    /// The number of blobs that no node has any more. They do not count as missing.
     pub lost_count: u64,
     /// Why the node cannot store or read its files.
     pub error: Option<String>,

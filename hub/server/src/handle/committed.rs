@@ -68,7 +68,8 @@ pub struct CommittedWorld {
     retired: RetiredJobs,
     applied: watch::Sender<EventIndex>,
     batches: broadcast::Sender<Arc<CommittedBatch>>,
-    /// Running total since the last `take_voided`. The amounts are only known while events are being applied.
+    /// The credits that have been reversed for unsigned results since the last `take_voided`. They are summed here
+    /// because the amounts are known only while events are being applied.
     voided: Mutex<Voided>,
 }
 
@@ -114,22 +115,25 @@ impl CommittedWorld {
         &self.retired
     }
 
-    /// Replays `log` from its beginning if the projection of retired jobs is behind the state, which happens if its
-    /// file was missing, corrupt or an old copy. The log may keep running meanwhile.
+    /// Rebuilds the database of finished jobs by replaying `log` from its beginning, if that database is behind the
+    /// state. This happens if its file was missing, corrupt or an old copy. The log may keep running meanwhile.
     ///
     /// # Errors
-    /// If the log is incomplete, or the projection cannot be written.
+    /// If the log is incomplete, or the database cannot be written.
     pub async fn rebuild_retired(&self, log: &dyn Log) -> io::Result<()> {
         self.rebuild(&self.retired, log).await
     }
 
-    /// Replays `log` into `retired` until that has caught up with the state.
+    /// Replays `log` into `retired`, the database of finished jobs, until that database has caught up with the state.
     pub(crate) async fn rebuild(&self, retired: &RetiredJobs, log: &dyn Log) -> io::Result<()> {
         let is_behind = || self.read(|world| retired.event_count() < world.head.events);
         if !is_behind() {
             return Ok(());
         }
-        tracing::warn!(file = retired::FILE, "rebuilding retired jobs from the log");
+        tracing::warn!(
+            file = retired::FILE,
+            "rebuilding the database of finished jobs from the log, because it is missing or outdated"
+        );
         let mut world = self.rebuild_start(retired, log)?;
         while is_behind() {
             let mut batches = log.read(EventIndex(world.head.events + 1));
@@ -152,23 +156,26 @@ impl CommittedWorld {
                 tokio::task::yield_now().await;
             }
         }
-        tracing::info!(events = world.head.events, "rebuilt retired jobs");
+        tracing::info!(events = world.head.events, "rebuilt the database of finished jobs");
         retired.sync(world.head)
     }
 
-    /// Returns the state at the horizon if the projection reaches that far, or else the empty state.
+    /// Returns the state from which to replay the log to rebuild the database of finished jobs. That is the snapshot at
+    /// the start of the readable log if the database reaches that far, and otherwise the empty state.
     fn rebuild_start(&self, retired: &RetiredJobs, log: &dyn Log) -> io::Result<World> {
         let Some(world) = earliest_state(log, self.format)? else { return Ok(World::default()) };
         retired.adopt(&world)?;
         Ok(if retired.event_count() >= world.head.events { world } else { World::default() })
     }
 
-    /// Starts the projection at `snapshot`, without the jobs that retired earlier. Only for serving an export.
+    /// Makes the database of finished jobs start at `snapshot`, without the jobs that left the state before it. Use
+    /// this only to serve an exported log.
     pub(crate) fn skip_retired_before(&self, snapshot: &World) -> io::Result<()> {
         self.retired.record(Head::default(), snapshot)
     }
 
-    /// Like [`CommittedWorld::read`], but `query` finds the jobs `ids` in the state even if they have retired.
+    /// Like [`CommittedWorld::read`], but the state that `query` sees includes the jobs `ids`, even if they have
+    /// finished and moved to disk.
     ///
     /// # Errors
     /// If a retired job cannot be read from disk.
@@ -196,7 +203,7 @@ impl CommittedWorld {
         query(&self.world.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Returns the credits voided since the last call.
+    /// Returns the credits that have been reversed since the last call, because agents did not sign their results.
     pub(crate) fn take_voided(&self) -> Voided {
         std::mem::take(&mut *self.voided.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -222,14 +229,16 @@ pub fn encode(world: &World, out: &mut dyn Write) -> io::Result<()> {
     out.flush()
 }
 
-/// Loads the state at the log's horizon for a node that runs `format`. Returns `None` if there is no snapshot there.
+/// Loads the state at the point where the readable log begins, converted to the cluster format `format`. Returns `None`
+/// if there is no snapshot at that point.
 pub(crate) fn earliest_state(log: &dyn Log, format: u8) -> io::Result<Option<World>> {
     let last = horizon::of(log);
     let snapshot = log.snapshot_between(EventIndex(last.0.saturating_sub(1)), last)?;
     snapshot.map(|mut snapshot| load_as(&mut snapshot, format)).transpose()
 }
 
-/// Loads the state from a snapshot, and imports it if it has the format before `format`.
+/// Loads the state from a snapshot. If the snapshot has the cluster format before `format`, the state is converted to
+/// `format`.
 pub(crate) fn load_as(snapshot: &mut dyn Read, format: u8) -> io::Result<World> {
     let mut reader = SnapshotReader::open(snapshot)?;
     reader.check_readable(format)?;

@@ -5,7 +5,8 @@
 use forge_event::EventIndex;
 use forge_log::{Handover, Log, ReadError};
 
-/// Returns the horizon, or 0 if the whole log can be read.
+/// Returns the log's horizon: the index of the last event that cannot be read, because it was pruned or has an earlier
+/// cluster format. Returns 0 if the whole log can be read.
 pub fn of(log: &dyn Log) -> EventIndex {
     match upgrade(log) {
         Some(handover) => handover.last(),
@@ -13,7 +14,8 @@ pub fn of(log: &dyn Log) -> EventIndex {
     }
 }
 
-/// Returns the upgrade at the horizon, unless the log has been pruned beyond it.
+/// Returns the latest upgrade, at which the readable part of the log begins. Returns `None` if there has been no
+/// upgrade, or the log has been pruned beyond it.
 pub fn upgrade(log: &dyn Log) -> Option<Handover> {
     log.handovers().pop().filter(|handover| handover.last() >= log.pruned())
 }

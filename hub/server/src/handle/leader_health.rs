@@ -4,7 +4,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The leader is considered unreachable after this long without a confirmation.
+/// The leader is considered unreachable if it has not confirmed for this long that it still has a quorum.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(3);
 /// A node that has not confirmed a leader for this long disconnects its agents, so that they can move to another node
 /// before their leases expire.
@@ -16,7 +16,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(5);
 pub(crate) struct LeaderHealth {
     monitored_since: OnceLock<Instant>,
     confirmed_at: Mutex<Option<Instant>>,
-    /// How long the last few confirmations took, newest first.
+    /// How long the leader took to confirm its quorum for each of the last few reads, newest first.
     delays: Mutex<[Duration; 8]>,
 }
 
@@ -34,7 +34,8 @@ impl LeaderHealth {
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
-    /// Returns the shortest time that a recent confirmation took, or zero if that is negligible.
+    /// Returns the shortest time that the leader has recently taken to confirm its quorum for a read, or zero if that
+    /// time is negligible.
     pub(super) fn delay(&self) -> Duration {
         let shortest = self.delays.lock().unwrap_or_else(PoisonError::into_inner).into_iter().min();
         shortest.filter(|delay| delay.as_micros() >= forge_event::AgentLink::DELAY_US_MIN.into()).unwrap_or_default()

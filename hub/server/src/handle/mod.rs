@@ -47,14 +47,15 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Rate limit for [`Hub::barrier_for_unknown_key`].
 const UNKNOWN_KEYS_PER_SECOND: NonZeroU32 = NonZeroU32::new(100).expect("nonzero");
 
-/// Whether a node can do its share of the work. [`cluster`](crate::cluster) decides that.
+/// Whether a node is able to serve clients and agents. The [`cluster`](crate::cluster) module decides that from the
+/// node's disks and network links.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Fitness {
     #[default]
     Fit,
     /// The node cannot reach a majority of the voters, so it cannot replicate the files that it receives.
     CutOff,
-    /// The node's disk hangs, so it has withdrawn from the cluster.
+    /// The node's disk hangs, so it has taken itself out of service until the disk responds again.
     Withdrawn,
 }
 
@@ -71,7 +72,7 @@ struct Inner {
     committed: Arc<CommittedWorld>,
     clock: Clock,
     adapters: &'static dyn Adapters,
-    /// The local sequencer's queue.
+    /// The queue of commands for this node's sequencer, which turns them into events while the node is the leader.
     requests: mpsc::Sender<Request>,
     forwarder: Forwarder,
     leader_health: LeaderHealth,
@@ -143,25 +144,28 @@ impl Hub {
                 return result;
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
-            // At an upgrade's barrier, this process is about to restart, and more retries would delay that. Give up,
-            // and leave the retry to the client.
+            // If the log has reached an upgrade, this process is about to restart, and more retries would delay that.
+            // Give up, and leave the retry to the client.
             if self.read(World::is_at_barrier) {
                 return result;
             }
         }
     }
 
-    /// Returns the flag with which the sequencer reports a bug that it cannot contain.
+    /// Returns the flag that the sequencer, which turns commands into events, sets when it hits a bug that forces it to
+    /// reject all writes.
     pub(crate) fn halt_flag(&self) -> HaltFlag {
         self.0.halt.clone()
     }
 
-    /// Returns whether this node is the leader, and rejects all writes because of a bug in the rules.
+    /// Returns whether this node is the leader, and rejects all writes because it has hit a bug in the rules that
+    /// derive decisions from the state.
     pub fn is_halted(&self) -> bool {
         self.0.halt.is_set() && self.is_leader()
     }
 
-    /// Returns the health of the rules, as far as this node knows it without asking the leader.
+    /// Returns whether the rules that derive decisions have recently hit a bug, as far as this node knows without
+    /// asking the leader.
     pub fn rules_health(&self) -> forge_api::cluster::RulesHealth {
         self.read(|world| rules_health(world, self.clock().now(), self.is_halted()))
     }
@@ -201,7 +205,8 @@ impl Hub {
         self.0.committed.read(query)
     }
 
-    /// Like [`Hub::read`], but `query` finds the jobs `ids` in the state even if they have retired.
+    /// Like [`Hub::read`], but the state that `query` sees includes the jobs `ids`, even if they have finished and
+    /// moved to disk.
     ///
     /// # Errors
     /// If a retired job cannot be read from disk.
@@ -250,7 +255,8 @@ impl Hub {
         }
     }
 
-    /// A barrier for keys and tokens that this node has not seen yet. Rate-limited, because anyone can trigger it.
+    /// Catches up with the log like `barrier`, before a key or token that this node has not seen is rejected as
+    /// unknown. This is rate-limited, because any unauthenticated caller can trigger it.
     ///
     /// # Errors
     /// `Overloaded` if the rate limit is exceeded, or any error from [`Hub::barrier`].
@@ -297,7 +303,8 @@ impl Hub {
         self.0.committed.format()
     }
 
-    /// Returns the last event that cannot be read, or 0. See [`horizon`].
+    /// Returns the index of the last event that cannot be read, because it was pruned or has an earlier cluster format.
+    /// Returns 0 if the whole log can be read. See [`horizon`].
     pub fn horizon(&self) -> EventIndex {
         horizon::of(self.log().as_ref())
     }
@@ -307,7 +314,7 @@ impl Hub {
         self.0.node
     }
 
-    /// Returns the cluster id, which is the digest of the genesis batch.
+    /// Returns the cluster's ID, which is the digest of the first batch of events in its log.
     pub fn cluster(&self) -> Digest {
         self.read(|world| world.genesis)
     }
@@ -349,13 +356,13 @@ impl Hub {
         self.fitness() != Fitness::Fit || self.is_stalled() || !self.has_formed()
     }
 
-    /// Returns whether this node has received the start of the log, and its cluster has the voters that it was founded
-    /// for.
+    /// Returns whether the cluster is ready for work: this node has received the start of the log, and all the nodes
+    /// with which the cluster was to be founded have become voters.
     pub(crate) fn has_formed(&self) -> bool {
         self.read(|world| world.head.batches > 0 && !world.cluster.is_forming())
     }
 
-    /// Returns whether this node can do its share of the work.
+    /// Returns whether this node is able to serve clients and agents, and if not, why.
     pub fn fitness(&self) -> Fitness {
         *self.0.fitness.borrow()
     }
@@ -365,13 +372,13 @@ impl Hub {
         self.0.fitness.send_replace(fitness);
     }
 
-    /// Resolves once this node has withdrawn from the cluster.
+    /// Resolves once this node has taken itself out of service because its disk hangs.
     pub(crate) async fn until_withdrawn(&self) {
         // The sender lives as long as `self`, so this cannot fail.
         let _ = self.0.fitness.subscribe().wait_for(|fitness| *fitness == Fitness::Withdrawn).await;
     }
 
-    /// Returns the timers of this node's disks.
+    /// Returns the monitor that measures how long writes to this node's disks take.
     pub fn disks(&self) -> &Arc<Disks> {
         &self.0.disks
     }

@@ -12,16 +12,16 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Maximum number of attempts with progress, chosen so that all fit in one peer frame. Further shards count only once
-/// they finish.
+/// Maximum number of attempts whose progress is tracked, chosen so that all fit in one message between nodes. Further
+/// shards add to their job's progress only once they finish.
 const ATTEMPTS_MAX: usize = 32_768;
 
-/// What a node has said about its downloads is ignored after this long.
+/// A node's report on the large downloads that it is serving to agents is ignored after this long.
 const FETCHING_AGE_MAX: Duration = Duration::from_secs(5);
 
 type Attempts = BTreeMap<LeaseId, AttemptProgress>;
 
-/// The progress of work attempts in the whole cluster.
+/// The progress that agents have reported for running attempts in the whole cluster. Spot checks are not included.
 ///
 /// Merging is idempotent and commutative, so reports may arrive by any route and in any order.
 #[derive(Debug, Default)]
@@ -40,12 +40,12 @@ impl ProgressTable {
         self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what running tasks are using.
+    /// Returns the latest CPU and memory measurements of running tasks.
     pub fn samples(&self) -> MutexGuard<'_, Samples> {
         self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds samples, and wakes the subscribers if any is new.
+    /// Stores CPU and memory measurements of running tasks, and wakes the subscribers if any of them is new.
     pub fn merge_samples(&self, samples: Vec<TaskSample>, source: SampleSource) {
         if self.samples().merge(samples, source, Instant::now()) {
             self.changed.send_replace(());
@@ -83,7 +83,8 @@ impl ProgressTable {
         *attempts = jobs.into_iter().flat_map(|job| running(&attempts, job, world)).collect();
     }
 
-    /// Returns the progress of a job's shards. Of racing attempts, the furthest counts.
+    /// Returns the progress of a job's running shards. If a shard has several attempts at once, the one that has got
+    /// furthest counts.
     pub fn of_job(&self, job: JobId, world: &World) -> RunningShards {
         let mut shards = RunningShards::new();
         for (lease, progress) in running(&self.attempts(), job, world) {

@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 /// The outcome of submitting a command to the leader.
 pub type CommandResult = Result<Committed, CommandError>;
 
-/// A command for the local sequencer.
+/// A command for this node's sequencer, which turns commands into events, and where to send its result.
 #[derive(Debug)]
 pub struct Request {
     pub command: Command,
@@ -31,7 +31,8 @@ impl ReplyTo {
     }
 }
 
-/// The reply slot for a command forwarded by a peer. The link's channel always has capacity for it.
+/// Where to send the result of a command that another node has forwarded. The channel to that node always has capacity
+/// for the result.
 #[derive(Debug)]
 pub struct LinkReply {
     number: u64,

@@ -1,4 +1,5 @@
-//! Whether the rules have hit a bug, as the probes, the metrics and the cluster's status report it.
+//! Reports whether the rules that derive decisions from the state have hit a bug, for the health probes, the metrics
+//! and the cluster's status.
 
 use forge_api::cluster::{RulesFault, RulesHealth, RulesState};
 use forge_event::{DurationMs, Timestamp};
@@ -9,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// How long the health status keeps reporting a bug in the rules after the leader has worked around it.
 const REPORTED_FOR: DurationMs = DurationMs(24 * 3_600_000);
 
-/// Whether this node's sequencer has hit a bug that it cannot contain, and which the log therefore cannot record.
+/// Whether this node's sequencer, which turns commands into events, has hit a bug that it cannot work around. It then
+/// writes nothing more, so the log cannot record the bug.
 #[derive(Clone, Debug, Default)]
 pub struct HaltFlag(Arc<AtomicBool>);
 
@@ -25,7 +27,8 @@ impl HaltFlag {
     }
 }
 
-/// Returns the health of the rules at wall time `now`, given whether the leader has halted.
+/// Describes whether the rules that derive decisions have hit a bug, as of wall time `now`. `is_halted` says that the
+/// leader rejects all writes because of such a bug.
 pub fn rules_health(world: &World, now: Timestamp, is_halted: bool) -> RulesHealth {
     let now = now.max(world.at);
     let suspended_steps: Vec<String> = world.cluster.suspended_steps(now).map(|step| step.to_string()).collect();

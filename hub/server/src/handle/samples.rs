@@ -8,11 +8,12 @@ use std::ops::Bound;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of samples that a node sends at a time, chosen so that they fit in one peer frame.
+/// Maximum number of task measurements that a node sends to another at a time, chosen so that they fit in one message.
 pub const SAMPLE_PAGE_MAX: usize = 8_192;
-/// Maximum number of samples. Further tasks are shown without one.
+/// Maximum number of running tasks for which a node keeps a CPU and memory measurement. Further tasks are shown without
+/// one.
 const SAMPLES_MAX: usize = 1 << 18;
-/// Samples expire after this long.
+/// A task's CPU and memory measurement is discarded if no newer one arrives for this long.
 const AGE_MAX: Duration = Duration::from_secs(15);
 
 /// Who has sent a sample to this node.

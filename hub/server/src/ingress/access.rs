@@ -18,7 +18,7 @@ pub struct Access {
     /// The key's provider, if it is a provider key.
     pub provider: Option<ProviderId>,
     is_admin: bool,
-    /// Whether the key has `audit:read`, and the request only reads what an auditor may.
+    /// Whether the key has `audit:read`, and the request reads only data that an auditor is allowed to see.
     is_auditing: bool,
     /// Whether the key sees agents as their operator or provider does, rather than as a project's member.
     inspects_agents: bool,
@@ -46,7 +46,8 @@ impl Access {
         self.is_admin || self.is_auditing
     }
 
-    /// Returns whether a key that may call a route about providers or agents sees this provider.
+    /// Returns whether the key may see this provider. A provider's key sees only its own provider. Any other key sees
+    /// all of them, so the route must already have checked its permissions.
     pub fn sees_provider(self, id: ProviderId) -> bool {
         self.provider.is_none_or(|own| own == id)
     }
@@ -60,7 +61,8 @@ impl Access {
         }
     }
 
-    /// Returns whether the key sees a pool, which it does if it would see the pool's agents.
+    /// Returns whether the key may see a pool, which starts a provider's machines on demand. The key sees the pool if
+    /// it would see the pool's agents.
     pub fn sees_pool(self, world: &World, pool: &Pool) -> bool {
         if self.inspects_agents {
             self.sees_provider(pool.provider)

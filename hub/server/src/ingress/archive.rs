@@ -114,7 +114,9 @@ impl Writer {
             EntryKind::Link { target } => {
                 self.tar.append_link(&mut header(EntryType::Symlink, 0o777, time_s), path, target)?;
             }
-            EntryKind::Placeholder { .. } => return Err(io::Error::other(format!("{path} is a placeholder"))),
+            EntryKind::Placeholder { .. } => {
+                return Err(io::Error::other(format!("{path} is a placeholder, whose contents were never uploaded")));
+            }
         }
         Ok(None)
     }
@@ -126,7 +128,7 @@ impl Writer {
             self.tar.get_mut().write_all(&chunk)?;
             return Ok(Some(file));
         }
-        // The digest of a file in a pack was not verified on upload.
+        // Verify the file here. If it was stored as part of a larger blob, its own digest was not checked on upload.
         if file.hasher.finalize() != file.digest.0 {
             return Err(io::Error::other(format!("{}: checksum mismatch", file.path)));
         }

@@ -8,7 +8,7 @@ use forge_event::{KeyId, Timestamp};
 use forge_projections::World;
 use forge_projections::tenants::Key;
 
-/// Returns the record of a key.
+/// Checks the API key that a request presents, and returns its record from the state.
 ///
 /// # Errors
 /// 401 if it is unknown, revoked or expired.
@@ -48,7 +48,8 @@ pub fn unauthenticated(ended_key: Option<KeyId>) -> Problem {
     Problem::new(Code::Unauthenticated, detail)
 }
 
-/// Returns the key. The error holds the key's id if it has been revoked or has expired.
+/// Verifies a presented API key, and returns its record. The error is the key's ID if the key has been revoked or has
+/// expired, and `None` if the key is unknown or its secret is wrong.
 fn check_key(world: &World, presented: &key::ApiKey, now: Timestamp) -> Result<Key, Option<KeyId>> {
     let digest = key::digest(&presented.secret);
     let record = world.tenants.key(presented.id).ok_or(None)?;

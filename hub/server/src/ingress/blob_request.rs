@@ -16,7 +16,8 @@ use forge_projections::tenants::Blob;
 
 pub const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
 
-/// The fix for the usual wrong ways to upload a file.
+/// The hint on how to upload a file correctly, which is added to the errors for common mistakes such as a multipart
+/// form.
 pub const HOW_TO_UPLOAD: &str = "POST the file's contents as the whole body, as in: curl -X POST -T data.csv \
     -H \"Authorization: Bearer $FORGE_KEY\" $FORGE_URL/v1/blobs";
 
@@ -157,7 +158,8 @@ impl BlobRequest {
         self.hub.read(|world| world.tenants.user_of(key))
     }
 
-    /// Rejects a form upload, whose envelope would be stored as if it were the file.
+    /// Rejects an upload that is a multipart form. Otherwise the form's boundaries and headers would be stored as part
+    /// of the file.
     ///
     /// # Errors
     /// 415 if the body is a multipart form.
@@ -170,7 +172,8 @@ impl BlobRequest {
         Ok(())
     }
 
-    /// Names the caller's upload of a blob, or of one of its parts.
+    /// Returns the identifier under which the caller's unfinished upload of a blob, or of one of its parts, is kept so
+    /// that it can be resumed.
     pub fn partial(&self, digest: Digest, part: Option<Part>) -> Partial {
         Partial { project: self.project, user: self.user(), uploader: self.lease(), digest, part }
     }

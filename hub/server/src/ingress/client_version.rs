@@ -43,7 +43,8 @@ pub fn explain(problem: &mut Problem, client: Version, rest: &RestState) {
     }
 }
 
-/// Logs a mismatch, and returns its description. Anyone can cause the line, so it is rate-limited.
+/// Logs that a client's version differs from the hub's, and returns advice for the client. The log line is
+/// rate-limited, because any unauthenticated caller can trigger it.
 fn report(client: Version, hub: Version, rest: &RestState) -> String {
     let detail = advice(client, hub);
     if rest.unauthenticated_audit.check().is_ok() {

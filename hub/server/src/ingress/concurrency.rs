@@ -16,7 +16,7 @@ const WAITERS_MAX: usize = 8192;
 const HISTORY_READS_MAX: usize = 64;
 /// Maximum memory for the archives that are being downloaded. Each keeps its list of files until it has been sent.
 const ARCHIVE_BYTES_MAX: usize = 256 << 20;
-/// One project may use at most 1/N of each limit.
+/// One project may use at most each of the node's limits divided by this.
 const PROJECT_DIVISOR: usize = 4;
 
 const _: () = assert!(LISTING_BYTES_MAX + BUFFER_BYTES <= ARCHIVE_BYTES_MAX / PROJECT_DIVISOR / 2);
@@ -50,8 +50,9 @@ impl Limits {
 }
 
 impl ConcurrencyLimits {
-    /// Creates the limits of a node that accepts `connections` from one address. A user gets at most half of those, and
-    /// half of the project's limit, because colleagues can share both.
+    /// Creates the limits for a node that accepts `connections` from one IP address. One user's long polls and event
+    /// streams may take at most half of that number, and half of the project's limit, because colleagues may share both
+    /// the address and the project.
     pub fn new(connections: usize) -> ConcurrencyLimits {
         let waiters_per_user = connections.min(WAITERS_MAX / PROJECT_DIVISOR).div_ceil(2);
         ConcurrencyLimits {
@@ -68,7 +69,8 @@ impl ConcurrencyLimits {
         projects.entry(project).or_insert_with(|| Limits::new(PROJECT_DIVISOR)).clone()
     }
 
-    /// Returns a user's limits, creating them on first use. A user gets half of a project's other limits.
+    /// Returns a user's limits, creating them on first use. For history reads and archives, a user gets half of a
+    /// project's limit.
     fn user(&self, user: UserId) -> Limits {
         let waiters = || Arc::new(Semaphore::new(self.waiters_per_user));
         let new = || Limits { waiters: waiters(), ..Limits::new(2 * PROJECT_DIVISOR) };

@@ -1,8 +1,8 @@
 //! Limits the number of REST connections and closes those with slow clients.
 //!
-//! Anyone can connect, so an unauthenticated connection gets only a few seconds per request, and a flood of them
-//! evicts its own. A single measure, how long the server has been waiting for the client, covers stalled TLS
-//! handshakes, slow headers, idle connections and unread responses.
+//! Anyone can connect, so an unauthenticated connection gets only a few seconds per request, and in a flood of such
+//! connections, new ones evict other unauthenticated ones. A single measure, how long the server has been waiting for
+//! the client, covers stalled TLS handshakes, slow headers, idle connections and unread responses.
 
 use super::limits::RestLimits;
 use super::read_ahead::ReadAhead;
@@ -33,8 +33,9 @@ const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(10);
 const AUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connections accepted beyond the limit, to replace ones that are being evicted or to receive a 503.
 const SURPLUS_MAX: usize = 256;
-/// Unauthenticated connections are evicted first once they take up this fraction of a limit. Every connection starts as
-/// one, so without that allowance, new connections would evict each other while idle ones stayed.
+/// Unauthenticated connections are evicted before others only if there are more of them than the connection limit
+/// divided by this. Every connection starts out unauthenticated, so without that allowance, new connections would evict
+/// each other while idle ones stayed.
 const UNAUTHENTICATED_DIVISOR: usize = 4;
 /// A search for connections to evict collects 1/N of the connection limit at once. The search visits every connection,
 /// so sharing it among many evictions keeps the cost per new connection constant.
@@ -67,7 +68,8 @@ pub struct Connection {
     /// Whether the connection is over the limit, in which case its requests get a 503.
     pub is_surplus: bool,
     is_authenticated: AtomicBool,
-    /// The wanted `TCP_NOTSENT_LOWAT`, or 0 for the system's.
+    /// The value to set for the socket's `TCP_NOTSENT_LOWAT`, which limits the unsent bytes that the kernel buffers. 0
+    /// means the system's default.
     unsent_bytes_max: AtomicU32,
     close: CancellationToken,
     activity: Mutex<Activity>,
@@ -78,7 +80,7 @@ pub struct Connection {
 struct Activity {
     /// Number of requests being handled plus response chunks being produced.
     busy_count: usize,
-    /// When the wait began, if `busy_count` is 0 and nothing is unsent.
+    /// When the server began to wait for the client. It is meaningful only if `busy_count` is 0 and `unsent` is empty.
     idle_since: Instant,
     /// When each response chunk that the client has yet to read became ready, by sequence number.
     unsent: BTreeMap<u64, Instant>,
@@ -402,7 +404,7 @@ impl Stream {
     fn apply_unsent_limit(&mut self) {
         let wanted = self.connection.unsent_bytes_max.load(Ordering::Relaxed);
         if std::mem::replace(&mut self.unsent_bytes_max, wanted) != wanted {
-            // Without the option, downloads merely take turns less exactly.
+            // Ignore a failure. Without the option, concurrent downloads merely share the bandwidth less exactly.
             #[cfg(target_os = "linux")]
             let _ = socket2::SockRef::from(&self.tcp).set_tcp_notsent_lowat(wanted);
         }

@@ -12,7 +12,7 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 /// How long a browser may remember that a request is allowed.
 const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
-/// The paths outside `/v1/` that a page may read.
+/// The paths outside `/v1/` that web pages from the allowed origins may read.
 const OTHER_SHARED_PATHS: [&str; 4] = ["/livez", "/readyz", "/version", "/openapi.json"];
 
 /// A scheme, a host and an optional port, written as a browser sends them in the `Origin` header.

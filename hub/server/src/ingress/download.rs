@@ -1,4 +1,4 @@
-//! Sends a job's files, which are slices of blobs, as one response.
+//! Sends one or more of a job's files as a single response. Each file is stored as a byte range (a slice) of a blob.
 
 use super::request::ApiRequest;
 use super::response::{self, ApiError, ApiResult};
@@ -18,7 +18,8 @@ use std::io;
 use std::ops::Range;
 use utoipa::openapi::{Content, RefOr, Response, ResponseBuilder, ResponsesBuilder};
 
-/// One file, which has a path, or all files of a tree.
+/// What a download response contains: either one file, or the contents of all files of a tree one after the other.
+/// `path` is set only for a single file.
 pub struct Download {
     path: Option<String>,
     digest: Digest,
@@ -48,7 +49,8 @@ impl Download {
             Some(None) => return Ok(response::range_not_satisfiable(bytes)),
             range => range.flatten(),
         };
-        // Redirect only if the file is a whole blob. The object store's URL for a pack would expose other tasks' files.
+        // Redirect only if the file is a whole blob. A URL for a blob that combines several files would expose other
+        // tasks' files.
         if let [Slice { digest, offset: 0, bytes }] = self.slices[..]
             && owner.bytes_of(request.hub(), &digest).is_ok_and(|size| size == Some(bytes))
             && let Some(redirect) =
@@ -111,8 +113,8 @@ fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
 /// Streams slices as a response body. The first slice is opened before the response starts, so that a client which
 /// resumes a broken download gets a proper error.
 ///
-/// A packed file's digest was not verified on upload, so the last chunk is withheld unless the body hashes to
-/// `expected`.
+/// If a file is stored as part of a larger blob, its own digest was not verified on upload. The last chunk is therefore
+/// withheld unless the body has the digest and size in `expected`.
 async fn body(
     request: ApiRequest,
     owner: Owner,

@@ -1,4 +1,5 @@
-//! Pages and streams of events. A stream sends history and then live events, with no gap that it does not report.
+//! Pages and streams of events. A stream sends past events and then live ones. If it has to skip any, it tells the
+//! client.
 
 use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
@@ -53,7 +54,7 @@ pub struct EventFilter {
     /// Whether the caller may see all fields of an event.
     pub is_auditor: bool,
     pub completion: Completion,
-    /// The caller, in whose queue any replay waits.
+    /// The calling user. If the log has to be replayed to complete the events, that work waits in this user's queue.
     pub user: Option<UserId>,
 }
 
@@ -63,7 +64,7 @@ impl EventFilter {
         if self.is_auditor { LogEntry::for_auditor(event) } else { LogEntry::for_client(event) }
     }
 
-    /// Adds the fields that take a replay.
+    /// Fills in those fields of `events` that are not stored in the log, and can only be computed by replaying it.
     async fn complete(&self, rest: &RestState, events: &mut [Exported]) -> Result<(), Problem> {
         let completed = rest.past.complete(self.project, self.user, events, self.completion).await;
         completed.map_err(|error| match self.completion {
@@ -96,7 +97,8 @@ impl EventFilter {
         let mut rendered = Vec::new();
         view.read_with(&jobs, |world| {
             for (index, event) in wanted {
-                // A verified job's products reach its client only through its rows, because these may be outvoted.
+                // In a verified job, hide the events about results and uploads, because other machines may still
+                // contradict them. The client gets the outcome only from the finished tasks.
                 let producer = job_of_product(event).and_then(|id| world.jobs.get(id));
                 let is_unverified = producer.is_some_and(|job| job.task_verification().is_some());
                 if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
@@ -241,7 +243,7 @@ pub struct EventStream {
     history: Option<(BoxStream<'static, Result<ReadBatch, ReadError>>, EventIndex)>,
     /// The concurrency permits that are held while `history` is read.
     reads: Option<Vec<OwnedSemaphorePermit>>,
-    /// The key's tenant, whose concurrency limits apply.
+    /// The project or provider that the API key belongs to, whose concurrency limits apply.
     project: Option<ProjectId>,
     user: Option<UserId>,
     live: Receiver<Arc<CommittedBatch>>,
@@ -294,7 +296,8 @@ impl EventStream {
         self.ready.push_back(Frame::default().id(self.cursor.to_string()));
     }
 
-    /// Moves the cursor past the last upgrade, so that a client can resume across it, and tells the client of the gap.
+    /// If the stream would start before the cluster's last upgrade, skips the events in the earlier format, which
+    /// cannot be read, and sends the client a `gap` event. A client can thus resume across an upgrade.
     fn skip_earlier_formats(&mut self) {
         let Some(handover) = horizon::upgrade(self.rest.hub.log().as_ref()) else { return };
         if self.cursor >= handover.last() {

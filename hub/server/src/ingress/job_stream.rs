@@ -23,9 +23,11 @@ struct Watcher {
     _permits: Vec<OwnedSemaphorePermit>,
 }
 
-/// Streams a job that the caller may see: at once, and then whenever it has changed, until it has finished.
+/// Streams the status of a job, which the caller must be allowed to see. The status is sent at once, and then whenever
+/// it changes, until the job has finished.
 ///
-/// The stream ends early if the caller's key does, or if this node shuts down or stops following the log.
+/// The stream ends early if the caller's API key expires or is revoked, or if this node shuts down or stops following
+/// the log.
 ///
 /// # Errors
 /// 429 if the user or project has too many open streams, 503 if the node does.
@@ -62,7 +64,7 @@ impl Watcher {
                 pause.until(&self.request, |world| world.jobs.has_ended(id)).await;
             }
             self.request.recheck_key().ok()?;
-            // A client that reconnects is told why the job cannot be read.
+            // On an error, just end the stream. The client then reconnects, and is told why the job cannot be read.
             let status = records::find_job(self.request.hub(), id, |job| job.status()).ok()??;
             if self.last_sent.as_ref() != Some(&status) {
                 return Some(status);

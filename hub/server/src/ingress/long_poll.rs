@@ -11,7 +11,8 @@ use tokio::time::Instant;
 const TIMEOUT_MAX: DurationMs = DurationMs(60_000);
 /// Upper bound on the pause between checks while the log is busy.
 const PAUSE_MAX: Duration = Duration::from_millis(25);
-/// A request pauses for this fraction of the time it has waited, so short waits stay short and long ones cheap.
+/// Between checks of the state, a long poll pauses for the time that it has already waited divided by this. Short waits
+/// thus end promptly, and long ones use little CPU time.
 const PAUSE_DIVISOR: u32 = 16;
 
 /// How long a request waits, and for what.

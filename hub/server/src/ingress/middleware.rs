@@ -67,7 +67,8 @@ impl Caller {
         }
     }
 
-    /// Changes the caller's details. An authenticated caller also authenticates its connection.
+    /// Changes the caller's details. Once the caller is authenticated, its connection is marked as authenticated too,
+    /// which gives it a longer idle timeout.
     fn set(&self, change: impl FnOnce(&mut CallerState)) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut state);
@@ -116,7 +117,7 @@ impl Caller {
     }
 }
 
-/// Marks responses to authenticated callers. Only those are compressed.
+/// A response extension that marks a response to an authenticated caller. Only such responses are compressed.
 #[derive(Clone, Copy)]
 pub struct Authenticated;
 
@@ -156,7 +157,8 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
         Ok(permit) => {
             let response = tokio::select! { biased;
                 response = with_deadline(next.run(request), deadline + DEADLINE_GRACE, &method, &id) => response,
-                // A transfer may take hours, so its deadline would not free its client from a disk that hangs.
+                // A blob transfer's deadline is days away, so end it as soon as this node takes itself out of service
+                // for a hanging disk.
                 () = rest.hub.until_withdrawn(), if kind == RequestKind::Blob => {
                     ApiError::from(rest.hanging_disk_problem()).into_response()
                 }
@@ -210,7 +212,8 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     response.map(|body| Body::new(TrackedBody::new(body, busy)))
 }
 
-/// Sheds load before any of the request body is read. `is_surplus` says that the connection exceeds a limit.
+/// Decides whether the node has capacity for a request, before any of its body is read, and returns the permit to hold
+/// while handling it. `is_surplus` says that the request's connection exceeds a connection limit.
 fn admit(
     rest: &RestState,
     uri: &Uri,
@@ -249,7 +252,11 @@ async fn with_deadline(work: impl Future<Output = Response>, deadline: Instant, 
             let detail = "the request timed out; try again or use another node";
             ApiError::from(Problem::new(Code::Overloaded, detail)).into_response()
         }
-        Err(_) => ApiError::from(Problem::new(Code::OutcomeUnknown, "the request timed out")).into_response(),
+        Err(_) => ApiError::from(Problem::new(
+            Code::OutcomeUnknown,
+            "the request timed out, and may or may not have been applied",
+        ))
+        .into_response(),
     }
 }
 
@@ -411,9 +418,10 @@ pub async fn unknown_path(uri: Uri) -> Response {
             Code::NotFound,
             "differences between states have been removed; list the events, or read a past state with `--at`",
         ),
-        ["v1", "ledger", "accounts", _, "entries"] => {
-            Problem::new(Code::NotFound, "this list has been removed; use `/v1/ledger/statements?account=ID`")
-        }
+        ["v1", "ledger", "accounts", _, "entries"] => Problem::new(
+            Code::NotFound,
+            "the list of an account's entries has been removed; use `/v1/ledger/statements?account=ID`",
+        ),
         ["v1", "ledger", "trial-balance"] => Problem::new(
             Code::NotFound,
             "this operation has been removed; `forge audit verify` prints the trial balance",

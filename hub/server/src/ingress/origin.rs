@@ -28,8 +28,8 @@ impl Origin {
         Some(Origin { is_tls, authority })
     }
 
-    /// Returns whether the caller reached the node that advertises `url` without a proxy: at that address, or on its
-    /// own machine.
+    /// Returns whether the caller connected directly to the node that advertises `url`, rather than through a proxy.
+    /// That is so if the caller used the node's port, and either its host or a loopback address.
     pub fn is_node(&self, url: &str) -> bool {
         let Ok(node) = url.parse::<Uri>() else { return false };
         let host = self.authority.host();

@@ -24,7 +24,8 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Returns the kind of one request. An operation that offers `wait` is long only if the request asks to wait.
+    /// Returns the kind of one request, which determines its deadline and concurrency limit. An operation that offers
+    /// `wait` counts as a long request only if this request asks to wait.
     pub fn kind(&self, uri: &Uri, headers: &HeaderMap) -> RequestKind {
         let can_wait = self.parameters.iter().any(|parameter| parameter.name == "wait");
         // Decode the names as the handler will. A request could otherwise wait while it holds a short request's permit.

@@ -17,7 +17,8 @@ use std::num::NonZeroU32;
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
-/// The rate at which the polls of one provider's pools are recorded.
+/// Limit on the data, in KiB per second, that one provider's pools may add to the log. A pool starts machines on
+/// demand, and polls the hub to report on them.
 const POLL_KIB_PER_SECOND: NonZeroU32 = NonZeroU32::new(2).unwrap();
 /// The burst that is allowed beyond `POLL_KIB_PER_SECOND`. It has room for several polls of the largest size.
 const POLL_BURST_KIB: NonZeroU32 = NonZeroU32::new(2048).unwrap();
@@ -53,7 +54,8 @@ impl RateLimits {
         }
     }
 
-    /// Counts a pool's poll against its provider's limit before it is recorded, by its size in whole KiB.
+    /// Counts a poll from a provider's pool of on-demand machines against that provider's rate limit, before the poll
+    /// is written to the log. Each poll counts by its size in whole KiB.
     ///
     /// # Errors
     /// 429 if that limit is exceeded.
@@ -70,7 +72,8 @@ impl RateLimits {
         Err(Problem::new(Code::RateLimited, detail).into())
     }
 
-    /// Counts a request.
+    /// Counts a request against the rate limits of its API key, user and project. Returns the remaining quota, and
+    /// whether the request is allowed.
     ///
     /// # Errors
     /// 429 if a limit is exceeded.

@@ -57,7 +57,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Starts a replay that renders the events from `from` onwards, for a key of `project` or a cluster key.
+    /// Starts a replay of the log that renders the events from `from` onwards. `project` and `user` identify the
+    /// caller, whose limits apply; `project` is `None` for a cluster-wide key.
     ///
     /// # Errors
     /// If this node cannot read the events or cannot currently rebuild the state that precedes them.
@@ -136,7 +137,8 @@ fn chunks(
 ) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
     futures::stream::unfold(Some((rest, replay, export_permit)), |state| async move {
         let (rest, mut replay, export_permit) = state?;
-        // Unlike the export's permit, this one is held for one chunk at a time, because the client may read slowly.
+        // Unlike the export's permit, the permit to scan is held for one chunk at a time, because the client may read
+        // slowly.
         let _permit = rest.budget.admit_scan(None, None).await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {

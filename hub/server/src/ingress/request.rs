@@ -59,7 +59,8 @@ pub struct ApiRequest {
     /// The key's project, or `None` for a cluster key or a provider key.
     pub key_project: Option<ProjectId>,
     pub access: Access,
-    /// Whose share of the node's streams and replays the request uses. See [`Key::tenant`].
+    /// The project or provider whose share of the node's streams and replays the request uses, or `None` for a
+    /// cluster-wide key. See [`Key::tenant`].
     pub tenant: Option<ProjectId>,
     /// Held by long polls to count them against the limits of their user and project.
     _long_poll: Option<Vec<OwnedSemaphorePermit>>,
@@ -99,7 +100,8 @@ impl FromRequestParts<RestState> for ApiRequest {
 
         let segments = RawPathParams::from_request_parts(parts, rest).await;
         let target = segments.iter().flatten().find(|(name, _)| *name == "id").map(|(_, id)| id.to_owned());
-        let unlisted = || Problem::new(Code::Forbidden, "no permission covers this operation");
+        let unlisted =
+            || Problem::new(Code::Forbidden, "no permission covers this operation, so no API key may call it");
         let permission = operation.and_then(|operation| operation.permission).ok_or_else(unlisted)?;
         // A node whose disk hangs still describes the cluster, so that an operator can find out what is wrong.
         if rest.hub.fitness() == Fitness::Withdrawn && permission != Permission::ObserveCluster {
@@ -138,7 +140,8 @@ impl FromRequestParts<RestState> for ApiRequest {
         if !request.method.is_safe() {
             request.idempotency()?;
         }
-        // Every operation accepts these two, so one that has no use for them must still reject a malformed value.
+        // Every operation accepts `consistency` and `Forge-Min-Index`, so reject malformed values even if this
+        // operation ignores them.
         request.is_local_read()?;
         request.min_index()?;
         // Replace the name in `?project=` with an ID, so that renames do not affect past states, pages or retries.
@@ -188,7 +191,8 @@ impl ApiRequest {
         }
     }
 
-    /// Like [`ApiRequest::parameter_list_of`], but returns those of `all` that the list names.
+    /// Like [`ApiRequest::parameter_list_of`], but returns the values in `all` whose names appear in the parameter's
+    /// list.
     pub fn parameter_choices<T: Copy>(
         &self,
         name: &str,
@@ -241,8 +245,8 @@ impl ApiRequest {
         Err(Problem::from(Rejection::forbidden(credential, permission)).with("missing_scope", missing).into())
     }
 
-    /// Refuses an auditor what only a project's members may do. It would otherwise be told that a job which it can see
-    /// does not exist.
+    /// Responds with 403 if an auditor attempts an operation that only a project's members may perform. Without this
+    /// check, the auditor would be told that a job does not exist, although it can see that job.
     fn check_auditor(&self) -> Result<(), Problem> {
         let is_auditor = self.key_project.is_none() && self.may(Permission::ReadLog);
         let is_for_members = self.permission.scopes().all(|scope| Scope::OF_PROJECT.contains(&scope));
@@ -297,7 +301,7 @@ impl ApiRequest {
     /// Checks that the key may apply the operation to a job that it sees.
     ///
     /// # Errors
-    /// 403 if it may do so only to its user's jobs, and the path names someone else's.
+    /// 403 if the key may apply the operation only to its own user's jobs, and this job belongs to someone else.
     pub fn check_owner(&self, job: FoundJob<'_>) -> Result<(), Problem> {
         let Some(id) = self.target.as_deref() else { return Ok(()) };
         let owner = job.world.tenants.user_of(job.record.by.key);
@@ -313,7 +317,8 @@ impl ApiRequest {
         self.may(Permission::ReadVerification)
     }
 
-    /// Returns who explanations and attempts are being shown to.
+    /// Returns whether explanations and attempts are shown to this caller as to an operator, who may see which agents
+    /// are involved, or as to a client.
     pub fn audience(&self) -> Audience {
         if self.may_see_agents() { Audience::Operator } else { Audience::Client }
     }
@@ -443,7 +448,8 @@ impl ApiRequest {
         if bytes.is_empty() { Ok(json!({})) } else { parse_json(&self.headers, &bytes) }
     }
 
-    /// Returns the origin that the log records for this request's events.
+    /// Returns what the log records about who made this request: the API key, the idempotency key, and a hash of the
+    /// request.
     ///
     /// # Errors
     /// 400 for a malformed Idempotency-Key.
@@ -472,7 +478,7 @@ impl ApiRequest {
         Ok(self.commit_as(self.origin(body)?, event).await?)
     }
 
-    /// Returns the entry to the submission pipeline for the request with this body.
+    /// Returns a `Submitter`, which submits jobs on behalf of this request. `body` is the request's body.
     ///
     /// # Errors
     /// As for [`ApiRequest::origin`].

@@ -20,7 +20,8 @@ pub enum RequestKind {
     /// A health probe, which no limit applies to. If a flood of requests made the probes fail, a load balancer would
     /// send that flood to the next node.
     Probe,
-    /// A request that waits or reads a lot before it responds. Each user and each project has a share of these.
+    /// A request that waits or reads a lot before it responds, such as a long poll. The number of these is limited for
+    /// each user and each project.
     Long,
     /// The transfer of a task's files or of a backup. Also an upgrade, which copies the state.
     Transfer,
@@ -29,7 +30,8 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
-    /// Returns the kind of a route that is not part of the API. The dashboard declares its own.
+    /// Returns the request kind for a route that is not part of the API, such as a page of the dashboard. The dashboard
+    /// lists those of its routes that may take long.
     pub fn of_page(route: &str) -> RequestKind {
         if forge_dashboard::TRANSFER_ROUTES.contains(&route) {
             RequestKind::Transfer

@@ -32,7 +32,7 @@ pub const NODES: HeaderName = HeaderName::from_static("forge-nodes");
 pub const VERSION: HeaderName = HeaderName::from_static(forge_api::compatibility::VERSION_HEADER);
 pub const MIN_INDEX: HeaderName = HeaderName::from_static("forge-min-index");
 pub const RESULT_DIGEST: HeaderName = HeaderName::from_static("forge-result-digest");
-/// The digest of the large value that ends a page of values.
+/// The header with the digest of a large Python return value, if a page of values ends with one.
 pub const VALUE_DIGEST: HeaderName = HeaderName::from_static("forge-value-digest");
 /// The token of the next page, for a list whose body is not JSON.
 pub const NEXT_PAGE_TOKEN: HeaderName = HeaderName::from_static("forge-next-page-token");

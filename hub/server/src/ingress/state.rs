@@ -38,7 +38,8 @@ const TRANSFERS_MAX: usize = 4096;
 /// Maximum number of concurrent NDJSON exports. Each holds a replayed state in memory until its client finishes
 /// reading.
 const EXPORTS_MAX: usize = 16;
-/// Maximum audit lines per second for unauthenticated requests, which anyone can trigger.
+/// Maximum number of audit log lines per second about unauthenticated requests. Anyone can send such requests, and
+/// could otherwise flood the node's log output.
 const UNAUTHENTICATED_AUDIT_MAX: NonZeroU32 = NonZeroU32::new(20).expect("nonzero");
 /// HTTP methods that get their own metrics label. Clients can invent others, so those share one label.
 const METHODS: [Method; 7] =
@@ -50,9 +51,9 @@ pub struct Services {
     pub hub: Hub,
     pub peers: Peers,
     pub blobs: BlobStore,
-    /// `None` for an exported log.
+    /// Produces backups of this node. `None` if the server shows an exported log instead of running a node.
     pub backups: Option<BackupSource>,
-    /// `None` for an exported log.
+    /// Serves the agents that connect through a WebSocket. `None` if the server shows an exported log.
     pub tunnels: Option<crate::dispatcher::Tunnels>,
     /// The CA that signs receipts. `None` for an exported log.
     pub ca: Option<watch::Receiver<RestCa>>,
@@ -62,7 +63,7 @@ pub struct Services {
     pub metrics: Arc<Metrics>,
     pub activity: Arc<Activity>,
     pub login_links: LoginLinks,
-    /// The directory in which the dashboard's sessions outlast a restart.
+    /// The directory that stores the dashboard's login sessions, so that they survive a restart.
     pub sessions_dir: Option<PathBuf>,
     pub serves_tls: bool,
     /// This node's URL under the first of its certificate's additional names (`tls.names`).
@@ -86,12 +87,13 @@ impl Services {
             .read(|world| world.cluster.members().map(|(_, n)| format!("{scheme}://{}", n.addresses.rest)).collect())
     }
 
-    /// Returns the response of a node that has withdrawn from the cluster.
+    /// Returns the error with which this node refuses requests while its disk hangs.
     pub fn hanging_disk_problem(&self) -> Problem {
         Problem::new(Code::StorageDegraded, format!("the disk of {} hangs; use another node", self.hub.node()))
     }
 
-    /// Corrects a problem which says that there is no leader, if other nodes report one.
+    /// Corrects a `no_leader` error if other nodes report that the cluster does have a leader. The error then says why
+    /// this node cannot work with that leader, and tells the client to use another node.
     pub fn explain_missing_leader(&self, problem: &mut Problem) {
         if problem.code != Code::NoLeader || self.hub.working_leader().is_some() {
             return;
@@ -176,7 +178,8 @@ impl RestState {
         }))
     }
 
-    /// Counts a response. `took` is `None` for requests that wait by design.
+    /// Records a response in the metrics. `took` is its latency, or `None` for requests that are meant to wait, such as
+    /// long polls.
     pub fn count_response(&self, route: &str, method: &Method, status: u16, took: Option<Duration>) {
         let method = if METHODS.contains(method) { method.as_str() } else { "_OTHER" };
         self.metrics.record_response(route, method, status, took);

@@ -1,7 +1,9 @@
-//! Restricts the downloads under a task's lease to the blobs that it reads.
+//! Makes sure that an agent which runs a task can download only the blobs that this task reads.
 //!
-//! A command's program lists the files of all its tasks, so knowing a digest proves nothing. The Python calls of one
-//! plan all read the same blobs, none of which comes from their attempts: the job holds the values of earlier jobs.
+//! Every agent of a command job gets the job's *program*, a blob that describes all of its tasks and lists their files.
+//! An agent therefore knows the digests of other tasks' inputs too, and knowing a digest must not be enough to download
+//! a blob. Python jobs need no check per task: all calls of one plan read the same blobs, and the job itself references
+//! those blobs, including the values of earlier jobs.
 
 use super::blob_request::BlobRequest;
 use super::state::RestState;
@@ -17,14 +19,16 @@ use forge_tasks::command::{self, Command, InputAccess, Payload, Slice};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The part of a blob that holds one task's files.
+/// A byte range of a blob whose files all go to the same tasks. Agents download it under a digest of its own.
 pub type Bundle = Slice;
 
-/// Limits of the cache. The program that was loaded last is kept whatever its size.
+/// Limits of `AccessCache`: the number of jobs' programs, and their memory. The program that was loaded last is kept
+/// whatever its size.
 const PROGRAMS_MAX: usize = 1024;
 const CACHE_BYTES_MAX: u64 = 128 << 20;
 
-/// A cache of decoded programs, oldest first.
+/// Caches which blobs each task of a command job may read, so that the job's program (the blob that describes its
+/// tasks) is not decoded for every download. The oldest entry comes first.
 #[derive(Default)]
 pub struct AccessCache(Mutex<VecDeque<(Slice, Arc<InputAccess>)>>);
 
@@ -56,10 +60,11 @@ impl AccessCache {
 /// Checks that the caller may download a blob that [`BlobRequest::blob`] has found.
 ///
 /// # Errors
-/// 404 if the caller runs a task that does not read the blob, or 503 if the node cannot tell yet.
+/// 404 if the caller runs a task that does not read the blob, or 503 if this node cannot read the list of the task's
+/// files at present.
 pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<(), Problem> {
     let Some((_, lease)) = request.lease() else { return Ok(()) };
-    // A built-in shard has a signature for each of its blobs.
+    // A shard of a built-in kind gets a separate signed URL for each of its blobs, so it needs no further check.
     if request.grant.as_ref().is_some_and(|grant| grant.operation != Operation::Task) {
         return Ok(());
     }
@@ -84,10 +89,11 @@ pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> R
     check_input(rest, request, lease, digest).await.map(drop)
 }
 
-/// Returns the range of a stored blob that the caller's task knows by `digest`, if it may read such a bundle.
+/// Resolves a `digest` that stands for a byte range of a larger blob, which holds the files of several tasks. Returns
+/// that range, or `None` if the digest is not such a range or the caller's task may not read it.
 ///
 /// # Errors
-/// 503 if the node cannot tell yet.
+/// 503 if this node cannot read the list of the task's files at present.
 pub async fn find_bundle(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<Option<Bundle>, Problem> {
     let Some((_, lease)) = request.lease() else { return Ok(None) };
     if request.grant.as_ref().is_none_or(|grant| grant.operation != Operation::Task) {
@@ -99,7 +105,8 @@ pub async fn find_bundle(rest: &RestState, request: &BlobRequest, digest: Digest
     }
 }
 
-/// Checks that a command's program lists a blob for the task of this lease.
+/// Checks that the blob `digest` is one of the inputs of the task that `lease` is for. On success, returns the access
+/// rules for all tasks of that plan.
 async fn check_input(
     rest: &RestState,
     request: &BlobRequest,
@@ -131,7 +138,8 @@ async fn check_input(
     Err(Problem::new(Code::BlobStoreUnavailable, format!("failed to read the list of the task's files: {cause}")))
 }
 
-/// Returns the payload of a lease, or `None` if it is not a command's or its stage has left the state.
+/// Returns what the agent with this lease was told to run: the task's number and the blob that describes the job's
+/// tasks. Returns `None` if the job is not a command job, or if the task's stage is no longer in the state.
 fn payload_of(world: &World, lease: LeaseId) -> Option<Payload> {
     let job = world.jobs.get(lease.job).filter(|job| job.submitted.kind == command::KIND)?;
     let stage = job.stage_of(lease.shard)?;

@@ -21,9 +21,15 @@ pub async fn open(
     Extension(caller): Extension<Caller>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> ApiResult {
-    let tunnels = rest.tunnels.clone().ok_or_else(|| Problem::new(Code::NotSupported, "this node serves no agents"))?;
+    let tunnels = rest
+        .tunnels
+        .clone()
+        .ok_or_else(|| Problem::new(Code::NotSupported, "this server does not accept connections from agents"))?;
     let upgrade = upgrade.map_err(|_| {
-        Problem::new(Code::InvalidRequest, "expected a WebSocket request; a reverse proxy must pass `Upgrade` on")
+        Problem::new(
+            Code::InvalidRequest,
+            "expected a WebSocket request; a reverse proxy must forward the `Upgrade` header",
+        )
     })?;
     if rest.hub.refuses_agents() {
         return Err(Problem::new(Code::NoLeader, "this node cannot serve agents at present; use another node").into());

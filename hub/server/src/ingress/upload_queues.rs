@@ -75,7 +75,7 @@ impl UploadQueues {
             let limit = format!("the project is limited to {slot_count} concurrent uploads per node");
             Problem::new(
                 Code::RateLimited,
-                format!("{limit}, and each user, agent and provider to a share of them; try again"),
+                format!("{limit}, and each user, agent and provider may use only a share of those uploads; try again"),
             )
         };
         let half = |id| self.queue(id, slot_count.div_ceil(2), WAITING_MAX / 2);
@@ -107,7 +107,8 @@ impl UploadQueues {
         Ok(Slot { _permits: permits })
     }
 
-    /// Returns an upload queue. A changed quota starts a new queue, while earlier uploads finish in the old one.
+    /// Returns the upload queue `id`, creating it if necessary. If the project's quota, and so `slot_count`, has
+    /// changed, a new queue replaces the old one, in which the earlier uploads finish.
     fn queue(&self, id: QueueId, slot_count: u32, waiting_max: usize) -> Arc<Queue> {
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !queues.contains_key(&id) {

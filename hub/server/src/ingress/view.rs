@@ -27,7 +27,7 @@ pub struct View {
     past: Option<Past>,
 }
 
-/// Context for a point-in-time response.
+/// What a response needs to know if the request asks for a past state with `?at=`.
 struct Past {
     headers: HeaderMap,
     time: Timestamp,
@@ -53,7 +53,7 @@ impl View {
         View { pinned: Some(self.snapshot()), ..self }
     }
 
-    /// Returns the view's records, for a long query.
+    /// Returns the view's state together with access to the jobs on disk, for a long query that must not block the log.
     pub fn snapshot(&self) -> Snapshot {
         self.pinned.clone().unwrap_or_else(|| Snapshot::present(&self.hub))
     }
@@ -84,7 +84,7 @@ impl View {
         self.past.is_some()
     }
 
-    /// Runs a short query.
+    /// Runs a short query on the view's state.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
         match &self.pinned {
             Some(snapshot) => query(snapshot.world()),
@@ -92,7 +92,8 @@ impl View {
         }
     }
 
-    /// Runs a short query that finds each of `jobs` that exists.
+    /// Like `read`, but the state that `query` sees also includes those of `jobs` that have finished and been moved to
+    /// disk.
     pub fn read_with<R>(&self, jobs: &[JobId], query: impl FnOnce(&World) -> R) -> Result<R, Problem> {
         match &self.pinned {
             Some(snapshot) => snapshot.read_with(jobs, query),
@@ -100,7 +101,8 @@ impl View {
         }
     }
 
-    /// Like [`View::read`], but reports `not_yet_created` for a resource that exists now and did not exist then.
+    /// Like [`View::read`], but if the view is of a past state, reports `not_yet_created` instead of `not_found` for a
+    /// resource that was created later.
     ///
     /// # Errors
     /// Any error from `query`.
@@ -159,7 +161,8 @@ impl View {
         Ok((self.visible_job(job, missing, has_shard)?, shard))
     }
 
-    /// Returns a job if it `is_visible`. Any other is indistinguishable from one that does not exist.
+    /// Returns a job if `is_visible` accepts it. A job that the caller may not see gets the same error, `missing`, as a
+    /// job that does not exist.
     fn visible_job(
         &self,
         id: JobId,
@@ -233,10 +236,11 @@ impl View {
     }
 }
 
-/// Returns the state at `moment`, for a key of `project` or a cluster key.
+/// Returns the past state at `moment`. `project` and `user` identify the caller, and `project` is `None` for a
+/// cluster-wide key.
 ///
 /// # Errors
-/// 404 if it is outside the log, 410 if this node no longer has that history, or 503 if the replay times out.
+/// 404 if `moment` is outside the log, 410 if this node no longer has that history, or 503 if the replay times out.
 pub async fn state_at(
     past: &Arc<PastStates>,
     project: Option<ProjectId>,

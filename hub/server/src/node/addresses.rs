@@ -24,7 +24,10 @@ pub enum AddressError {
          with this machine's name or address"
     )]
     NotAdvertised(SocketAddr),
-    #[error("`{0}` leaves no room for the next two ports; add `--advertise-agents` and `--advertise-peers`")]
+    #[error(
+        "the port of `{0}` is too high, because agents and other nodes use the next two ports; choose a port below \
+         65534"
+    )]
     NoRoom(String),
     #[error("agents and other nodes cannot share the UDP address {0}; give each its own port")]
     SharedPort(String),
@@ -79,8 +82,8 @@ impl HostPort {
 
 /// Returns the addresses to publish, given what is advertised for REST, for agents and for peers.
 ///
-/// Agents and peers default to the host advertised for REST. If that comes with a port they get the next two, and
-/// otherwise the ports that they listen on.
+/// The addresses for agents and peers default to the host that is advertised for REST. If the REST address includes a
+/// port, agents and peers get the next two ports. Otherwise they get the ports on which the node listens for them.
 ///
 /// # Errors
 /// [`AddressError`].

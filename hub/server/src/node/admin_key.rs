@@ -36,7 +36,9 @@ pub enum AdminKeyError {
     Offline(#[from] OfflineError),
     #[error("cannot access {path}")]
     File { path: PathBuf, source: io::Error },
-    #[error("{0} is stopped and cannot commit a key without the other nodes; start it, and run this command again")]
+    #[error(
+        "{0} is stopped and cannot create an admin key without the other nodes; start it, and run this command again"
+    )]
     Stopped(NodeId),
     #[error(
         "{0} did not create a key within {REQUEST_TIMEOUT:?}; its log says why. If the cluster has lost its quorum for \

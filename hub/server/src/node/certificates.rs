@@ -26,7 +26,7 @@ pub enum CertificateError {
     Unpaired,
     #[error("TLS is configured, but the node serves plain HTTP; remove one of the two settings")]
     Plain,
-    #[error("cannot serve {path}")]
+    #[error("cannot serve {path} as the TLS certificate")]
     Supplied { path: PathBuf, source: TlsError },
     #[error("cannot issue a certificate for REST")]
     Issued(#[from] TlsError),

@@ -67,7 +67,8 @@ pub struct NodeFile {
     /// The `HOST` or `HOST:PORT` that others use to reach this node. Defaults to the listen address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Whether `advertise` was detected, and is to be replaced when this machine no longer has that address.
+    /// Whether `advertise` was detected automatically, and should be updated when this machine no longer has that
+    /// address.
     #[serde(default, skip_serializing_if = "is_default")]
     pub follow_address: bool,
     /// Overrides `advertise` for agents.
@@ -97,7 +98,8 @@ pub struct NodeFile {
     pub scrub: ScrubConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub testing: Option<Testing>,
-    /// The names and the secret of a declared cluster. They are given at every start, and never stored.
+    /// The list of nodes and the shared secret, if the cluster's nodes are declared up front instead of joining with
+    /// tokens. Both are given at every start, and never stored.
     #[serde(skip)]
     pub declaration: Option<Declaration>,
 }
@@ -135,7 +137,9 @@ fn is_default<T: Default + PartialEq>(table: &T) -> bool {
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The directory has not been initialised.
-    #[error("{path} does not exist; run `forge hub init --data {dir}` first, or mount the disk that has the node")]
+    #[error(
+        "{path} does not exist; run `forge hub init --data {dir}` first, or mount the disk that has the node's data"
+    )]
     NoNode { path: PathBuf, dir: PathBuf },
     /// The directory contains node data but no configuration file.
     #[error("{path} is missing; it holds this node's id and addresses")]
@@ -161,12 +165,12 @@ impl NodeFile {
             .expect("the configuration is serialisable")
     }
 
-    /// Returns this configuration with another node's [shared settings](Self::shared_settings). `dir` is used only in
-    /// the error.
+    /// Returns this configuration with its [cluster-wide settings](Self::shared_settings) replaced by those in `text`,
+    /// which is TOML from another node. `dir` is used only in the error.
     pub(super) fn with_shared_settings(self, text: &str, dir: &Path) -> Result<NodeFile, ConfigError> {
         let malformed = |error: toml::de::Error| ConfigError::Malformed {
             path: NodeFile::path(dir),
-            reason: format!("cannot take over the settings of the other nodes: {}", error.message()),
+            reason: format!("cannot apply the settings that were received from the other nodes: {}", error.message()),
         };
         let SharedSettings { cors_origins, blobs, limits, scrub, testing } = toml::from_str(text).map_err(malformed)?;
         Ok(NodeFile { cors_origins, blobs, limits, scrub, testing, ..self })

@@ -27,7 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of inbound peer links served concurrently.
 const LINKS_MAX: usize = 64;
-/// Maximum number of blob links that wait to be served. It is enough for eight peers, each of which opens at most 256.
+/// Maximum number of incoming blob transfers from other nodes that wait to be served. It is enough for eight peers,
+/// each of which opens at most 256.
 const BLOB_LINKS_WAITING_MAX: usize = 2048;
 
 /// A node's directories, stores and limits. Simulated nodes have only some of them.
@@ -41,9 +42,10 @@ pub struct NodeResources {
     /// Replaces the default number of log entries between snapshots.
     pub snapshot_entries: Option<std::num::NonZeroU64>,
     pub crashes: Crashes,
-    /// Replaces the current runtime for the planner, whose transfers of blobs must stay off the log thread.
+    /// The runtime on which the planner runs, so that its blob transfers stay off the log thread. With `None`, it runs
+    /// on the current runtime.
     pub planner_runtime: Option<Handle>,
-    /// The program that an upgrade switches to.
+    /// The `forge` binary that is installed on this machine, with which the node restarts during an upgrade.
     pub installed: Option<Arc<dyn Installed>>,
     /// Replaces the built-in adapters in the sequencer, so that tests and the simulator can make the rules panic.
     pub sequencer_adapters: Option<&'static dyn forge_projections::Adapters>,
@@ -63,7 +65,8 @@ pub struct CoreParts {
     pub stop: CancellationToken,
 }
 
-/// A running core, with the inbound links that it leaves for the caller to serve.
+/// The running subsystems that `start` returns, with the incoming connections that the caller has to serve: those of
+/// joining nodes, and those for blobs.
 pub struct Core {
     pub hub: Hub,
     pub peers: Peers,

@@ -26,7 +26,7 @@ pub const ADMIN_KEY_FILE: &str = "admin.key";
 pub const LOG_DIR: &str = "log";
 /// The directory of the dashboard's sessions.
 pub const SESSIONS_DIR: &str = "sessions";
-/// Exists from a first attempt to join a cluster until the node has all of its files.
+/// A marker file that exists from a node's first attempt to join a cluster until its data directory is complete.
 const JOINING_FILE: &str = "joining";
 
 /// Files that cannot be recreated, with their descriptions.
@@ -63,10 +63,10 @@ pub fn is_vacant(dir: &Path) -> bool {
     !holds_a_node(dir) || has_tried_to_join(dir)
 }
 
-/// Marks a [vacant](is_vacant) directory as meant for an existing or declared cluster, and clears the remains of an
-/// earlier attempt. Does nothing to a directory that has a node.
+/// Creates the marker file that says that this directory's node is joining a cluster, and deletes the log and the key
+/// that an interrupted earlier attempt has left. Does nothing unless the directory is [vacant](is_vacant).
 ///
-/// Those remains never include an acknowledged write, because a node runs only once it has `node.toml`, which is
+/// The deleted files never include an acknowledged write, because a node runs only once it has `node.toml`, which is
 /// written last.
 ///
 /// # Errors
@@ -90,7 +90,8 @@ fn unless_missing(removal: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Removes the mark of [`begin_joining`], so that the node's files are never taken for the remains of an attempt.
+/// Removes the marker file that [`begin_joining`] created, so that the node's files are never mistaken for the remains
+/// of an interrupted attempt to join, and deleted.
 pub(super) fn end_joining(dir: &Path) -> Result<(), DataDirError> {
     let path = dir.join(JOINING_FILE);
     if !path.exists() {
@@ -166,7 +167,8 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Checks that `format` can run or import the directory. Call it first, because opening a database modifies it.
+/// Checks that a release with the cluster format `format` (the version of the stored data) can open the data directory,
+/// or convert it. Call this before opening any database, because opening one modifies it.
 pub(super) fn check_version(dir: &Path, format: u8) -> Result<(), OpenError> {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.join(LOG_DIR)));
     let Some(found) = forge_log::check_version(&files, format)? else { return Ok(()) };
@@ -184,7 +186,7 @@ pub(super) fn check_version(dir: &Path, format: u8) -> Result<(), OpenError> {
 pub struct RecoveryAdvice {
     /// Whether the storage itself failed, as opposed to a permissions or disk space problem.
     pub is_storage_failure: bool,
-    /// What is known not to have been lost.
+    /// A sentence that tells the operator which data is known to be intact.
     pub safe: String,
     pub fix: Vec<String>,
 }

@@ -1,5 +1,6 @@
-//! Initialises the data directory of a node of a [declared cluster](crate::cluster::declared), and makes the secrets
-//! for one.
+//! Initialises the data directory of a node of a [declared cluster](crate::cluster::declared), and generates the
+//! secrets for such a cluster. In a declared cluster, all nodes start with the same list of nodes and the same secret,
+//! and form the cluster by themselves.
 
 use super::addresses::{AddressError, HostPort};
 use super::config::{AGENTS_PORT, NodeFile, PEERS_PORT, REST_PORT};
@@ -22,14 +23,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::info;
 
-/// The name of every declared cluster.
+/// The cluster name that is used whenever a cluster is started from a declared list of nodes.
 pub const CLUSTER_NAME: &str = "forge";
-/// The most nodes that can be declared. Each of them votes, so more would only make writes slower.
+/// Maximum number of nodes in the list with which a cluster is declared. Each node votes, so more would only make
+/// writes slower.
 const NODES_MAX: usize = 9;
 const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The name of a declared node, as `HOST` or `HOST:PORT`. The port is that of REST, and agents and peers use the next
-/// two.
+/// One entry in the list of nodes with which a cluster is declared, as `HOST` or `HOST:PORT`. The port is that of REST,
+/// and agents and peers use the next two ports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeName {
     host: String,
@@ -48,7 +50,7 @@ impl NodeName {
     }
 }
 
-/// The names of all nodes of a declared cluster, by their addresses for peers.
+/// The list of nodes with which a cluster is declared, keyed by the address at which other nodes reach each of them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeNames {
     by_address: BTreeMap<String, NodeName>,
@@ -60,7 +62,7 @@ pub struct NodeNames {
 pub enum NamesError {
     #[error(transparent)]
     Address(#[from] AddressError),
-    #[error("`{0}` is in the list twice")]
+    #[error("`{0}` is in the list of nodes twice")]
     Repeated(String),
     #[error("a cluster can be declared with at most {NODES_MAX} nodes; three or five are usual")]
     TooMany,
@@ -106,7 +108,7 @@ impl NodeNames {
     }
 }
 
-/// All that the nodes, agents and clients of a new cluster need.
+/// The credentials that the nodes, agents and clients of a new cluster need, generated before any node has started.
 pub struct Secrets {
     pub cluster_secret: ClusterSecret,
     pub agent_token: Token,
@@ -161,15 +163,16 @@ async fn data_appears(dir: &Path) {
     }
 }
 
-/// Waits until a [vacant](data_dir::is_vacant) directory can join its cluster or found it, and creates the node. If a
-/// node appears in the directory meanwhile, returns without touching it.
+/// Creates a node in a [vacant](data_dir::is_vacant) data directory. Waits until the node can either join the cluster
+/// that consists of `names`, or create that cluster. If a node's data appears in the directory meanwhile, returns
+/// without touching it.
 ///
 /// It is safe to drop the future, or to lose power, at any point.
 ///
 /// # Errors
 /// [`InitError`], if the settings or the directory cannot be used. Trouble with the other nodes is logged instead.
 pub async fn init(dir: &Path, names: &NodeNames, secret: ClusterSecret, settings: Settings) -> Result<(), InitError> {
-    // The node does not know its name yet, so prepare its addresses and its configuration for each.
+    // The node does not know yet which of the names is its own, so prepare addresses and a configuration for each name.
     let mut files = BTreeMap::new();
     for (address, name) in &names.by_address {
         let file = file_of(name, settings.clone());

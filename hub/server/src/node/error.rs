@@ -23,7 +23,11 @@ pub enum NodeError {
     DataDir(#[from] DataDirError),
     #[error("failed to open the log in {dir}")]
     Log { dir: PathBuf, source: OpenError },
-    #[error("{}", if .0.kind() == io::ErrorKind::ResourceBusy { "a node is already running with this data directory" } else { "failed to open the database of retired jobs" })]
+    #[error("{}", if .0.kind() == io::ErrorKind::ResourceBusy {
+        "a node is already running with this data directory"
+    } else {
+        "failed to open the database of finished jobs"
+    })]
     Retired(#[source] io::Error),
     #[error("failed to start the node's threads")]
     Thread(#[source] io::Error),
@@ -35,7 +39,7 @@ pub enum NodeError {
     Certificate(#[from] CertificateError),
     #[error("failed to open the blob directory")]
     Blobs(#[source] io::Error),
-    #[error("failed to open the `{RUNNING_DIR}` directory")]
+    #[error("failed to open the `{RUNNING_DIR}` directory in the node's data directory")]
     Crashes(#[source] io::Error),
     #[error("cannot use object store bucket {bucket}")]
     Store { bucket: String, source: StoreError },

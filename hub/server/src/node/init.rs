@@ -175,11 +175,11 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
     let addresses = file.addresses()?;
     certificates::load(&file, &settings.ca.add_to(RestCa::generate()?, &file.tls)?)?;
 
-    // By answering at its own address, the node shows whether it takes a member's place. Any port will do for a node
-    // that does not.
+    // Listen on the configured peer address if possible: if the cluster finds this node at a member's address, it knows
+    // that the node replaces that member. A node that replaces no member can use any port.
     let bind = |address| QuicTransport::bind(identity.clone(), address, Arc::new(NoPeers));
     let bound = bind(file.listen.peers).or_else(|_| bind(SocketAddr::new(file.listen.peers.ip(), 0)));
-    let (transport, _inbox) = bound.map_err(InitError::Unreachable)?;
+    let (transport, _inbox) = bound.map_err(|source| InitError::Listen { address: file.listen.peers, source })?;
     let welcome = ask_to_join(&transport, token, addresses).await;
     transport.release().await;
 
@@ -208,7 +208,7 @@ async fn ask_to_join(
         match join::request(link, join::JoinRequest { secret: token.secret, addresses: addresses.clone() }).await {
             Ok(welcome) => return Ok(welcome),
             Err(error @ (JoinError::NoLeader | JoinError::Link(_))) => last_error = error.into(),
-            // Another hub would refuse for the same reason, so do not try the rest.
+            // Another node would refuse for the same reason, so do not try the rest.
             Err(error) => return Err(error.into()),
         }
     }
@@ -295,7 +295,7 @@ impl NewDir {
     /// Keeps the directory's new contents, because the initialisation has succeeded.
     ///
     /// # Errors
-    /// If the mark of an attempt to join cannot be removed.
+    /// If the marker file of an attempt to join a cluster cannot be removed.
     pub fn keep(mut self) -> Result<(), InitError> {
         self.keep = true;
         Ok(data_dir::end_joining(&self.dir)?)

@@ -129,7 +129,8 @@ impl Node {
         Node::start_upgradable(dir, file, None)
     }
 
-    /// Like [`Node::start`], with the program that the caller runs once the node is [`Node::ready_to_switch`].
+    /// Like [`Node::start`], but supports upgrades. `installed` is the `forge` binary on this machine, which the caller
+    /// starts in place of this process once [`Node::ready_to_switch`] resolves.
     ///
     /// # Errors
     /// [`NodeError`].
@@ -169,7 +170,8 @@ impl Node {
         };
 
         let own_identity = Identity::load(&dir.join(IDENTITY_FILE))?;
-        // Agents and new nodes whose credentials are older than this node cannot know its own key.
+        // Agents and new nodes whose credentials were created before this node cannot know its public key, so the node
+        // also answers under the cluster-wide keys.
         let agents_identity = own_identity.clone().with_alias(certificates.ca.borrow().identity());
         let identity = Arc::new(match &file.declaration {
             Some(declaration) => own_identity.with_alias(declaration.secret.identity()),
@@ -341,7 +343,8 @@ impl Node {
         removal::is_removed_before_sync(&self.services.peers, &seed_nodes(&self.file)).await
     }
 
-    /// Resolves once an upgrade needs this node to be drained, and the installed program to be started in its place.
+    /// Resolves once a cluster upgrade needs this node to restart. The caller must then shut the node down with
+    /// `drain`, and start the newly installed binary in its place.
     pub async fn ready_to_switch(&self) {
         upgrade::ready_to_switch(&self.services.peers).await;
     }
@@ -349,7 +352,7 @@ impl Node {
     /// Shuts down gracefully: transfers leadership, finishes in-flight requests, stops all tasks and writes a snapshot.
     pub async fn drain(mut self) {
         self.listeners.cancel();
-        // At the barrier of an upgrade all nodes restart, so there is nobody to hand over to.
+        // While writes are paused for an upgrade, all nodes restart, so there is no node to transfer leadership to.
         if !self.hub.read(|world| world.is_at_barrier()) {
             self.services.peers.announce_shutdown().await;
             if self.hub.is_leader() {
@@ -383,7 +386,7 @@ fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, 
 async fn finish(tasks: &mut JoinSet<()>) {
     let finished = tokio::time::timeout(DRAIN_TIMEOUT, async { while tasks.join_next().await.is_some() {} });
     if finished.await.is_err() {
-        warn!("timed out waiting for requests to finish");
+        warn!("timed out waiting for requests to finish; continuing to shut down");
     }
 }
 

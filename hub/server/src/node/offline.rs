@@ -29,7 +29,7 @@ pub enum OfflineError {
     Replay(forge_log::Fault),
     #[error("timed out {0}; run the command again")]
     Deadline(&'static str),
-    #[error("the log does not admit the change: {0}")]
+    #[error("the cluster's rules reject this change: {0}")]
     Rejected(Rejection),
     #[error("failed to append to the log ({0:?}); run the command again")]
     NotCommitted(Appended),
@@ -104,7 +104,7 @@ impl OfflineLog {
 
     /// Commits one batch on top of the state that [`OfflineLog::lead`] returned, and returns its first index.
     ///
-    /// Log time stands still, so no deadline passes before the next leader has extended it.
+    /// The batch does not advance the log's clocks, so no deadline passes before the next leader has extended it.
     ///
     /// # Errors
     /// If the log fails, or on a timeout.

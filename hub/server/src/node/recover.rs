@@ -1,7 +1,8 @@
 //! Disaster recovery: restarts a cluster from a single node after quorum has been permanently lost.
 //!
-//! History, keys and accounts are preserved, and the cluster starts a new incarnation without the other nodes. If one
-//! of them comes back, this node rejects its connections and tells it to shut down (see `cluster::removal`).
+//! History, keys and accounts are preserved, and the cluster starts a new *incarnation*: the log continues, after a gap
+//! in its indices, without the other nodes. If one of those nodes comes back, this node rejects its connections and
+//! tells it to shut down (see `cluster::removal`).
 
 use super::config::{ConfigError, NodeFile};
 use super::data_dir::{IDENTITY_FILE, LOG_DIR, write_private};
@@ -24,10 +25,11 @@ use std::sync::Arc;
 
 /// Marker file that exists while a recovery is in progress.
 const MARK_FILE: &str = "recovering";
-/// A new incarnation skips this many indices for each millisecond since the last surviving event. No cluster sustains
-/// 100,000 events per second, so that is more than the lost events, or any other incarnation, can have used.
+/// After a recovery, the log skips this many event indices for each millisecond since the last surviving event, so that
+/// no index, and therefore no ID, is used twice. No cluster sustains 100,000 events per second, so the gap is larger
+/// than what the lost events, or another recovery of the same cluster, can have used.
 const SKIPPED_PER_MS: u64 = 100;
-/// The number of indices that a new incarnation skips on top of `SKIPPED_PER_MS`, to cover bursts and clock skew.
+/// The number of event indices that a recovery skips on top of `SKIPPED_PER_MS`, to cover bursts and clock skew.
 const SKIPPED_MIN: u64 = 1_000_000;
 
 /// The outcome of a recovery.
@@ -39,7 +41,7 @@ pub struct Recovered {
     /// The last event on this node, and its time. Any later events are lost, even acknowledged ones.
     pub last: EventIndex,
     pub at: Timestamp,
-    /// The index at which the log continues.
+    /// The event index at which the log continues after the recovery.
     pub incarnation: EventIndex,
     /// Number of recorded blobs that this node does not have.
     pub blobs_missing: u64,
@@ -56,7 +58,7 @@ pub enum RecoverError {
     Address(#[from] super::addresses::AddressError),
     #[error("failed to load the node's key")]
     Identity(#[from] IdentityError),
-    #[error("the node is running; stop it first")]
+    #[error("the node is running; stop it first, and then run the recovery again")]
     Running,
     #[error(transparent)]
     Offline(OfflineError),
@@ -180,7 +182,8 @@ async fn make_only_member(
     recovered
 }
 
-/// Commits `cluster.recovered` and then `facts`. Returns the incarnation and the nodes that it removed.
+/// Commits `cluster.recovered`, which removes all other nodes and skips a range of event indices, and then `facts`.
+/// Returns the index at which the log continues, and the nodes that were removed.
 pub(super) async fn new_incarnation(
     offline: &OfflineLog,
     world: World,

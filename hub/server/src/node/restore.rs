@@ -1,7 +1,7 @@
 //! Creates a node from a backup, and checks that this is possible.
 //!
-//! The node takes over the ID and key of the one that the backup came from, because agents trust that key. It then
-//! starts a new incarnation, just as `recover` does.
+//! The node takes over the ID and key of the node that the backup came from, because agents trust that key. It then
+//! removes all other nodes and skips a range of event indices, just as `recover` does.
 
 use super::certificates;
 use super::config::{ConfigError, NodeFile};
@@ -42,7 +42,7 @@ pub enum RestoreError {
     Offline(#[from] OfflineError),
     #[error("failed to restore into {dir}")]
     Write { dir: PathBuf, source: io::Error },
-    #[error("the backup's log does not lead to the state that its manifest records at event {0}")]
+    #[error("replaying the backup's log does not lead to the state that the backup's manifest records at event {0}")]
     StateDiffers(EventIndex),
     #[error(
         "the backup was made by release {release} (cluster format {format}), and release {RELEASE} (cluster format \
@@ -59,9 +59,9 @@ pub enum RestoreError {
 #[derive(Clone, Debug)]
 pub struct Restored {
     pub node: NodeId,
-    /// The nodes of the old incarnation that are no longer members.
+    /// The other nodes of the backed-up cluster, which are not members of the restored one.
     pub removed: Vec<NodeId>,
-    /// The index at which the log continues.
+    /// The event index at which the log continues after the restore.
     pub incarnation: EventIndex,
     /// Where agents find the node.
     pub hub: HubAddress,
@@ -75,7 +75,8 @@ fn cannot_write(dir: &Path) -> impl Fn(io::Error) -> RestoreError + Copy + '_ {
     move |source| RestoreError::Write { dir: dir.into(), source }
 }
 
-/// Checks every object of a backup, restores its log into the empty directory `scratch`, and compares the state.
+/// Checks that a backup can be restored. Verifies all of its blobs and archive segments, restores its log into the
+/// empty directory `scratch`, and compares the resulting state with the backup's manifest.
 ///
 /// # Errors
 /// [`RestoreError`].
@@ -91,7 +92,7 @@ pub async fn verify(backup: &Backup, scratch: &Path) -> Result<(), RestoreError>
     checked.map(drop)
 }
 
-/// Creates the only node of a new incarnation in `dir`. On failure, whatever was created is removed again.
+/// Restores a backup into `dir`, as the only node of its cluster. On failure, whatever was created is removed again.
 ///
 /// # Errors
 /// [`RestoreError`]. Missing or corrupt objects are an error unless `allow_incomplete` is set.
@@ -197,7 +198,8 @@ fn copy_blob(from: &Path, to: &BlobDir) -> io::Result<()> {
     blob.finish().map(drop)
 }
 
-/// Creates and opens the log of a node with the address `peers`. `place` puts a segment's object into the archive.
+/// Restores a backup's log into `dir`, with `node` at the address `peers` as the only voter, and opens it. `place(from,
+/// to)` copies or links an archive segment from the backup into the new log. Segments in `missing` are left out.
 async fn restore_log(
     backup: &Backup,
     (node, peers): (NodeId, String),

@@ -13,7 +13,7 @@ use forge_tasks::command::comparison::{Change, Planned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// An upper bound on the memory for each earlier task.
+/// An upper bound on the memory that a comparison needs for each task of the earlier job, in bytes.
 const TASK_BYTES: u64 = 80;
 const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job, or run all of its tasks" };
 
@@ -25,12 +25,13 @@ pub struct Comparison<'a> {
     submitter: Option<KeyId>,
     from: JobId,
     new: Planned,
-    /// The plans of the earlier job and of those that it has retried, each with what has changed for all of its tasks.
+    /// The plans of the earlier job, and of the jobs from which it took results or checkpoints. Each plan comes with
+    /// the difference from the new job that affects all of its tasks, or `None` if there is no such difference.
     earlier: BTreeMap<JobId, Vec<(Planned, Option<Change>)>>,
     /// The results and checkpoints that each job in `earlier` has reused from other jobs.
     taken_over: BTreeMap<JobId, Arc<Reused>>,
-    /// The earlier tasks that no new task has matched yet, by identity. Each matches only once, so that identical tasks
-    /// keep separate results.
+    /// The earlier job's tasks that no new task has matched yet, as a digest that identifies the task and the task's
+    /// number. Each matches only once, so that identical tasks keep separate results.
     unpaired: BTreeSet<(Digest, ShardIndex)>,
     results: EarlierResults,
 }
@@ -73,7 +74,7 @@ impl<'a> Comparison<'a> {
         Ok(comparison)
     }
 
-    /// Loads the plans of an earlier job, which has none if it has been deleted.
+    /// Loads the plans of an earlier job into `self.earlier`. If the job has been deleted, it gets an empty list.
     fn load_earlier(&mut self, id: JobId) -> Result<(), Fault> {
         let mut plans = Vec::new();
         if let Some(FinishedJob { job, .. }) = FinishedJob::read(self.context.hub, id)? {
@@ -103,7 +104,8 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Finds the first shared input that differs from an earlier plan's, and is not a result of the earlier runs.
+    /// Finds the first input file, among those that all tasks share, that differs from the `earlier` plan's. Files that
+    /// earlier runs of the same command have written do not count. Returns `None` if nothing has changed.
     fn changed_input(&mut self, earlier: &Planned) -> Result<Option<Change>, Fault> {
         for file in self.new.changed_inputs(earlier) {
             if !self.results.contains(self.context, self.stored, file)? {
@@ -113,7 +115,8 @@ impl<'a> Comparison<'a> {
         Ok(None)
     }
 
-    /// Calls `visit` with the plan and the submitter of a job, and then with those of each of its additions.
+    /// Calls `visit` with a job's plan and the API key that submitted it, and then does the same for each set of tasks
+    /// that was added to the job later.
     fn visit_plans(
         &self,
         id: JobId,

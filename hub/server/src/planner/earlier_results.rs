@@ -8,23 +8,30 @@ use forge_projections::adapter::{Fault, MemoryCause};
 use forge_tasks::command::{ClientPaths, InputFile, Spec, TreeEntry, manifest, tree_digest};
 use std::collections::BTreeSet;
 
-/// Maximum number of runs that are searched. A file that an older one has created counts as the user's.
+/// Maximum number of earlier jobs whose output files are searched. A file that an even older job has created counts as
+/// an ordinary input, so a change to it prevents the reuse of results.
 const RUNS_MAX: usize = 256;
-/// Memory is reserved for this many versions at a time.
+/// Memory for the set of known file versions is reserved in steps of this many entries.
 const VERSIONS_PER_STEP: usize = 1 << 16;
 const VERSION_BYTES: usize = 128;
-const FILES: MemoryCause = MemoryCause { pointer: "/after", fix: "list the results in a `.forgeignore`" };
+const FILES: MemoryCause = MemoryCause {
+    pointer: "/after",
+    fix: "list the output files of earlier runs in a `.forgeignore`, so that they are not sent as inputs",
+};
 
-/// The files of a job, of the job that it has reused, and so on. Each job is read only once it is needed.
+/// The output files of an earlier job, of the job whose results that job has reused, and so on. If a user saves these
+/// files and submits the folder again, they are not treated as changed inputs. Each job is read only once it is needed.
 #[derive(Default)]
 pub(super) struct EarlierResults {
     next_job: Option<JobId>,
     run_count: usize,
-    /// The command of the newest run. What another command has written is an input like any other.
+    /// The command line of the newest of the earlier jobs. The search stops at a job with another command line, whose
+    /// output files count as ordinary inputs.
     argv: Option<Vec<String>>,
-    /// The digests of the paths that a run has written without having been sent them.
+    /// The digests of the paths that one of the earlier jobs has created, that is, written without having them as
+    /// inputs.
     created: BTreeSet<Digest>,
-    /// The [`tree_digest`] of each version that a run has written.
+    /// The [`tree_digest`] of each version of a file that one of the earlier jobs has written.
     versions: BTreeSet<Digest>,
 }
 
@@ -33,7 +40,8 @@ impl EarlierResults {
         EarlierResults { next_job: Some(job), ..EarlierResults::default() }
     }
 
-    /// Returns whether one of the runs has created this file, and one has written this version of it.
+    /// Returns whether an input file is an output of the earlier jobs: one of them has created its path, and one of
+    /// them has written exactly this content.
     pub fn contains(&mut self, context: Context<'_>, stored: StoredTasks<'_>, file: &TreeEntry) -> Result<bool, Fault> {
         let path = Digest::of(file.path.as_bytes());
         let version = tree_digest([file]);

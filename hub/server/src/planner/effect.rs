@@ -1,4 +1,5 @@
-//! Executes planning and reduction effects. They run outside the state machine, at least once, within the node's budget.
+//! Runs *effects*: the work on a job that reads files and so cannot run inside the state machine, such as splitting the
+//! job into shards or building its result document. An effect runs at least once, within the node's memory budget.
 
 use super::{Planner, inputs, plan, reduce};
 use crate::budget::{Class, Lane, Meter};
@@ -11,11 +12,12 @@ use forge_projections::adapter::{Adapter, Blobs, FinishedStage, JobProgress, Mem
 use tokio::runtime::Handle;
 
 const REPAIR_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
-/// Memory per byte of a stage's accumulators. They are copied and merged, and adapters encode and decode them again.
+/// Bytes of memory to reserve for each stored byte of a stage's accumulators (its aggregated results). The accumulators
+/// are copied and merged, and the job kind's code encodes and decodes them again.
 const ACCUMULATOR_FACTOR: u64 = 8;
 const ACCUMULATORS: MemoryCause = MemoryCause { pointer: "/shard_cells", fix: "use fewer, larger shards" };
 
-/// The services that are available to a running effect.
+/// The services that the planner's work on one job can use while it plans the job or builds its result.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub effect: EffectId,
@@ -26,7 +28,8 @@ pub(super) struct Context<'a> {
     pub runtime: &'a Handle,
 }
 
-/// Runs an effect, and returns its outcome as a fact.
+/// Runs one piece of the planner's work on a job (an effect), such as planning a stage or building the result document.
+/// Returns the fact that records its result or its failure.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
     let mut outcome = try_run(planner, project, effect, try_number).await;
     // The effect may have failed only because this node's records of finished jobs are damaged. The node is about to
@@ -44,7 +47,8 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     })
 }
 
-/// Runs an effect once, within the node's budget. A job's inputs are held before its first stage is planned.
+/// Runs an effect once, within the node's memory budget. Before a job's first stage is planned, records that the job
+/// references its input files, so that they are not deleted.
 async fn try_run(
     planner: &Planner,
     project: ProjectId,
@@ -66,24 +70,25 @@ async fn try_run(
         match effect {
             EffectId::Plan { job, stage } => plan::run(context, job, stage, try_number),
             EffectId::Reduce { job } => reduce::run(context, job, try_number),
-            EffectId::List { .. } => unreachable!("a listing has ended by now"),
-            EffectId::Check { .. } => unreachable!("result checks are never due"),
+            EffectId::List { .. } => unreachable!("an effect that only lists a job's inputs has returned above"),
+            EffectId::Check { .. } => unreachable!("the planner never starts an effect that checks a result"),
         }
     };
     let id = (effect.job(), Digest::of(effect.to_string().as_bytes()));
     budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Effect }, id, work).await?
 }
 
-/// Calls `call` with a job's adapter, finished stages and blobs. All stages are finished whenever a plan or reduction is
-/// due.
+/// Calls `call` with the code of a job's kind, the aggregated results of the job's stages so far, and the job's blobs.
+/// Those stages have all finished, because only then is the next stage planned or the result document built.
 pub(super) fn with_adapter<R>(
     Context { effect, hub, meter, blobs, .. }: Context<'_>,
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {
     let found = hub.read(|world| {
-        // A recall may have ended this effect while it was queued. The `JobUnreadable` that then results is harmless,
-        // because the leader rejects the outcome of an effect that is no longer running.
+        // While this effect was queued, results that it reads may have been recalled, which ends the effect. The
+        // `JobUnreadable` that then results is harmless, because the leader rejects the outcome of an effect that is no
+        // longer running.
         let record = world.jobs.unfinished(job)?;
         if record.needs_start_of(effect) && record.running?.effect != effect {
             return None;

@@ -1,5 +1,5 @@
-//! Records that a job holds its input files, from its manifest and from its dependencies, so that they are not deleted.
-//! There can be too many to list in `job.submitted`.
+//! Records that a job references its input files, so that they are not deleted. The files come from the job's manifest
+//! and from its dependencies, and there can be too many to list in the `job.submitted` event.
 
 use super::Planner;
 use crate::budget::{Class, Lane, Meter};
@@ -19,15 +19,17 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The name under which a dependency provides its result document, unless its result is a table of tasks.
+/// The file name under which a job gets the result document of a dependency. A dependency that consists of tasks
+/// provides only the tasks' output files.
 const DOCUMENT_NAME: &str = "result.json";
-/// Maximum number of blobs with the values of a plan's argument jobs. Every payload lists them, and
-/// the state has an entry for each.
+/// Maximum number of blobs in which a Python job gets the return values of the earlier jobs that are its arguments.
+/// Every assignment of a task lists these blobs, and the state has an entry for each.
 const ARGUMENT_PARTS_MAX: usize = 512;
 const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on jobs with fewer output files" };
 
-/// Makes a job hold its input files, so that they are not deleted: those in its manifest and, once its dependencies
-/// have all finished, those that they provide. Call it before planning the first stage.
+/// Records that a job references its input files, so that they are not deleted. These are the files in the job's
+/// manifest and, once its dependencies have all finished, the files that the dependencies provide. Call it before
+/// planning the first stage.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -37,7 +39,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         let record = world.jobs.get(job)?;
         let submitted = &record.submitted;
         let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version)?;
-        // `needs_listing` marks the early pass for a job that is waiting, which covers only its manifest.
+        // With `needs_listing`, the job is still waiting for its dependencies, so this early pass covers only its
+        // manifest.
         let after = if record.needs_listing { Vec::new() } else { submitted.after.clone() };
         Some((adapter, adapter.manifest(&submitted.spec), after))
     });
@@ -55,8 +58,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         if let Some(manifest) = &manifest {
             digests.extend(adapter.listed_inputs(manifest, &blobs)?);
         }
-        // Take over only the blobs that a dependency holds in the state. The outputs of its tasks need no hold, because
-        // the dependency cannot be deleted before this job has ended.
+        // Take over only the blobs for which the state records a reference by a dependency. The outputs of a
+        // dependency's tasks need no reference, because the dependency cannot be deleted before this job has ended.
         let is_held = |digest: &Digest| {
             reader.read(|world| {
                 after.iter().any(|after| world.tenants.blobs().is_referenced_by(project, digest, after.job))

@@ -1,4 +1,5 @@
-//! Collects the agents behind the rows, inputs and checkpoints that a job takes from earlier jobs.
+//! Collects a job's *lineage*: which agents computed the results, input files and checkpoints that the job takes from
+//! earlier jobs. If one of those agents is later found wrong, the lineage shows that this job is affected too.
 
 use crate::handle::Hub;
 use crate::records::job_files::FinishedJob;
@@ -6,7 +7,8 @@ use forge_event::{Contribution, EffectFailure, EventIndex, JobId, JobSubmitted, 
 use forge_projections::TaskRow;
 use forge_projections::jobs::{Contributions, Job, Lineage};
 
-/// Returns the lineage of the files and values that a submission or an addition reads. Blocks.
+/// Returns which agents computed the files and values that a new job, or a set of added tasks, reads from earlier jobs.
+/// Blocks the thread.
 pub fn of_inputs(hub: &Hub, submitted: &JobSubmitted) -> Result<Lineage, EffectFailure> {
     let with_files = submitted.after.iter().filter(|dependency| dependency.folder.is_some());
     let mut sources = Vec::from_iter(with_files.map(|dependency| dependency.job));
@@ -28,12 +30,14 @@ pub fn of_inputs(hub: &Hub, submitted: &JobSubmitted) -> Result<Lineage, EffectF
     Ok(lineage)
 }
 
-/// Adds a job whose results are read, and its own inputs.
+/// Records in `lineage` that a job reads the results of the job `source`. Adds the agents that computed those results,
+/// and the agents that computed the inputs of `source`.
 pub(super) fn add_source(lineage: &mut Lineage, id: JobId, source: &Job) {
     lineage.inputs.extend(source.contributions(id).chain(source.input_contributions().iter().copied()));
 }
 
-/// Adds a row that `job` reuses. No verdict had recalled it when the job was submitted.
+/// Records in `lineage` the agents behind a task result that `job` reuses. The result had not been recalled when `job`
+/// was submitted, so only later findings against those agents affect it.
 pub(super) fn add_row(lineage: &mut Lineage, job: JobId, row: &TaskRow) {
     let since = EventIndex(job.0);
     let contribution = |agent| Contribution { agent, source: job, has_tasks: true, program: row.program, since };
@@ -43,7 +47,8 @@ pub(super) fn add_row(lineage: &mut Lineage, job: JobId, row: &TaskRow) {
     }
 }
 
-/// Returns the facts that record what `job` still lacks of a lineage.
+/// Returns the facts that record which agents' results `job` builds on, leaving out the parts of `lineage` that the log
+/// already has.
 pub fn facts(hub: &Hub, job: JobId, lineage: &Lineage) -> Vec<LineageRecorded> {
     let Some(recorded) = hub.read(|world| world.jobs.unfinished(job).map(|job| job.lineage.clone())) else {
         return Vec::new();

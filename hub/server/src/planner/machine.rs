@@ -1,17 +1,19 @@
-//! Chooses which effects to start: those that are due and not already running. Pure.
+//! Chooses which effects (planning a stage, building a result document) to start: those that are due and not already
+//! running. Does no I/O.
 
 use forge_event::{EffectId, JobId, ProjectId, Term, Timestamp};
 use forge_projections::World;
 use std::collections::BTreeMap;
 
-/// Maximum number of effects that have started. Most of them may be waiting for the node's budget.
+/// Maximum number of effects (such as planning a job) in progress at once. Most of them may be waiting for the node's
+/// memory budget.
 const RUNNING_MAX: usize = 256;
-/// Maximum number of started effects per project.
+/// Maximum number of effects (such as planning a job) in progress at once for one project.
 const RUNNING_PER_PROJECT_MAX: usize = 6;
-/// Maximum number of jobs examined per project in one poll.
+/// Maximum number of jobs per project that are examined in one search for the next effect to start.
 const SCAN_MAX: usize = 64;
 
-/// An effect to start, with its attempt number.
+/// A piece of the planner's work on a job (an effect) that should be started, with the number of this try.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Start {
     pub project: ProjectId,
@@ -19,17 +21,19 @@ pub struct Start {
     pub try_number: u8,
 }
 
-/// Tracks the effects running in the current term.
+/// Tracks which effects, such as planning a job or building its result, this node is running in its current term as
+/// leader.
 #[derive(Debug, Default)]
 pub struct EffectTracker {
     term: Term,
     running: BTreeMap<EffectId, Start>,
-    /// The project served most recently.
+    /// The project whose effect was started most recently. The round robin over projects continues after it.
     last: ProjectId,
 }
 
 impl EffectTracker {
-    /// Returns the effects to start.
+    /// Returns the effects (planning a stage, building a result document) that are due and not yet running, up to the
+    /// limits, and records them as running.
     pub fn poll(&mut self, world: &World, term: Term, now: Timestamp) -> Vec<Start> {
         if term != self.term {
             // Forget the effects of the previous term. The replicated state does the same at the start of a term, so
@@ -63,7 +67,8 @@ impl EffectTracker {
         later.chain(earlier).find_map(|project| self.first_of(world, project, now))
     }
 
-    /// Returns a project's first effect that is due and not running, unless the project is at its limit.
+    /// Returns a project's first effect that is due and not running, or `None` if there is none or the project already
+    /// has `RUNNING_PER_PROJECT_MAX` running.
     fn first_of(&self, world: &World, project: ProjectId, now: Timestamp) -> Option<Start> {
         if self.running.values().filter(|start| start.project == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;

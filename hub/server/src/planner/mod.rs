@@ -1,4 +1,5 @@
-//! The planner: runs the effects that split jobs into shards and reduce their results. Active only on the leader.
+//! The planner splits jobs into shards, and combines their results into result documents. Each such piece of work is
+//! called an *effect*. The planner is active only on the leader.
 
 mod comparison;
 mod earlier_results;
@@ -19,7 +20,8 @@ use crate::budget::Budget;
 use crate::handle::Hub;
 use crate::storage::blobs::BlobStore;
 
-/// Runs the effects that the committed state calls for.
+/// Splits jobs into shards and builds their result documents, whenever the committed state shows that a job is ready
+/// for that.
 #[derive(Clone)]
 pub struct Planner {
     hub: Hub,
@@ -28,7 +30,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Returns a planner whose effects run within `budget`. It does nothing until it is run.
+    /// Returns a planner whose work stays within the memory `budget`. It does nothing until `run` is called.
     pub fn new(hub: Hub, blobs: BlobStore, budget: Budget) -> Planner {
         Planner { hub, blobs, budget }
     }

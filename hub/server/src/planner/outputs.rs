@@ -11,7 +11,8 @@ use forge_spec::encoding;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A result document, as `job.reduced` records it.
+/// A job's result document in the form in which the `job.reduced` event records it: either inline, or as the digest of
+/// a blob with a summary.
 pub struct Published {
     pub digest: Digest,
     pub bytes: u64,
@@ -19,7 +20,8 @@ pub struct Published {
     pub summary: Option<Vec<u8>>,
 }
 
-/// Names the files that a document refers to, so that they outlive the job, and stores the document if it is large.
+/// Prepares a job's result document for the log. Records the files that the document refers to as named outputs of the
+/// job, so that they are kept after the job ends, and stores the document as a blob if it is too large for the log.
 ///
 /// # Errors
 /// A fault that becomes the job's `error`.
@@ -42,7 +44,8 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
     Ok(Published { digest, bytes, document: None, summary: summary.as_ref().map(encoding::encode) })
 }
 
-/// Returns the names that clients give to the document's files.
+/// Returns the file name under which clients save each file that a result document refers to, by digest. Returns `None`
+/// if the job or the document cannot be read.
 fn file_names(hub: &Hub, id: JobId, document: &[u8]) -> Option<BTreeMap<Digest, String>> {
     let (submitted, inputs) =
         hub.read(|world| world.jobs.get(id).map(|job| (job.submitted.clone(), bodies::input_files(job, world))))?;

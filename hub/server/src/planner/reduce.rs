@@ -1,4 +1,4 @@
-//! Combines a job's finished stages, or the rows of its tasks, into its result document.
+//! Builds a job's result document from the aggregated results of its stages, or from the results of its tasks.
 
 use super::effect::{Context, with_adapter};
 use super::outputs::{Published, publish};
@@ -26,7 +26,7 @@ pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, Eff
     Ok(JobReduced { job, try_number, digest, bytes, document, summary }.into())
 }
 
-/// Builds the result document from the rows of a job's successful tasks, of which there must be `task_count`.
+/// Builds the result document from the stored results of a job's successful tasks, of which there must be `task_count`.
 fn document_of_tasks(
     context: Context<'_>,
     job: JobId,
@@ -52,11 +52,12 @@ fn document_of_tasks(
         drop(results);
         failure.map_or(Ok(document), Err)
     });
-    // The tasks have succeeded, so the job waits for the node's disk instead of failing.
+    // The tasks have succeeded, so a disk error must not fail the job. Interrupt the effect instead, so that it runs
+    // again.
     let document = scanned.inspect_err(|fault| context.meter.interrupt(fault.detail.clone()))?;
     context.blobs.ensure_wanted()?;
     if read_count != task_count {
-        return Err(unreadable_job(job, &io::Error::other("rows are missing")));
+        return Err(unreadable_job(job, &io::Error::other("the records of some tasks are missing")));
     }
     Ok(document)
 }

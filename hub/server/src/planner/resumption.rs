@@ -1,6 +1,6 @@
 //! Records the checkpoints from which the tasks of a retry start.
 //!
-//! After a failover, the next try records only the tasks that follow the last recorded one.
+//! If the leader changes meanwhile, the new leader records only the tasks after the last one that was recorded.
 
 use super::effect::Context;
 use super::reuse::commit_part;
@@ -10,7 +10,8 @@ use forge_event::{EffectFailure, FailureCode, JobId, ShardIndex, TaskCheckpoint,
 use forge_projections::adapter::Fault;
 use forge_projections::jobs::{Job, Lineage};
 
-/// Records the checkpoints that a job's tasks resume from. Does nothing unless the job resumes a dependency.
+/// Records the checkpoints from which the tasks of a retried job resume. Does nothing unless the job resumes an earlier
+/// job.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.

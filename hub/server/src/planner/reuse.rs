@@ -1,8 +1,9 @@
 //! Chooses the results that a job takes over from an earlier one, and records them as ranges.
 //!
 //! A retry reuses the results of all tasks that succeeded. Any other job reuses the results of the tasks that a
-//! [`Comparison`] finds unchanged. After a failover, the next try records only the tasks that follow the last recorded
-//! one. Neither takes a result that is recalled, or that was verified less strictly than the new job asks.
+//! [`Comparison`] finds unchanged. Neither takes a result that has been recalled, or that was verified less strictly
+//! than the new job asks. If the leader changes meanwhile, the new leader records only the tasks after the last one
+//! that was recorded.
 
 use super::comparison::Comparison;
 use super::effect::Context;
@@ -21,12 +22,14 @@ use forge_projections::{Rejection, TaskRow};
 use forge_tasks::command::comparison::Change;
 use std::collections::BTreeSet;
 
-/// Maximum number of tasks in either job of a comparison, which has to end within the time limit of an effect.
+/// Maximum number of tasks that the new job and the earlier job may each have when they are compared for reuse. The
+/// comparison has to end within the time limit for planning a job.
 const COMPARED_TASKS_MAX: u64 = 1_000_000;
 /// Maximum number of earlier jobs whose results one job can reuse. The state has an entry for each.
 const SOURCES_MAX: usize = 1024;
 
-/// Records the results that a job reuses from an earlier job. Does nothing unless the job reuses a dependency.
+/// Records which task results a job reuses from an earlier job. Does nothing unless the job was submitted to reuse
+/// results.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -41,7 +44,8 @@ pub(super) fn record(context: Context<'_>, id: JobId, plan: &Plan, lineage: &mut
         return Err(cannot_reuse(from, "both jobs must have the same kind and version").into());
     }
     let verification = context.hub.read(|world| world.verification.clone());
-    // A retry compares no inputs, and nothing compares checkpoints, so such rows still rest on the earlier job's.
+    // A retry does not compare inputs, and checkpoints are never compared. In those cases, the reused results still
+    // depend on the earlier job's inputs.
     let inherits_inputs = reuse == Reuse::Succeeded || earlier.resumed_dependency().is_some();
     let is_recalled =
         |lineage: &Lineage| verification.recalled_source(job.project(), lineage.inputs.as_slice()).is_some();
@@ -88,7 +92,8 @@ fn agreeing_providers(verify: Option<Verify>) -> u8 {
 struct Selection<'a> {
     context: Context<'a>,
     id: JobId,
-    /// The job as it was when this try began.
+    /// The new job as it was when the selection began. It may already have reused results, if an earlier try was
+    /// interrupted.
     job: &'a Job,
     from: JobId,
     earlier: &'a Job,
@@ -105,7 +110,9 @@ struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Returns why the result in `row` is not trusted enough for a task, unless an earlier try has already taken it.
+    /// Returns why the earlier result in `row` is not trustworthy enough to be reused for `task`: it has been recalled,
+    /// or it was verified less strictly than the new job asks. Returns `None` if it is, or if an interrupted try has
+    /// already reused it.
     fn distrust(&self, task: ShardIndex, row: &TaskRow) -> Option<Change> {
         if self.job.reused.tasks.contains(task) {
             return None;
@@ -143,14 +150,14 @@ impl Selection<'_> {
             if !self.take(row.task, &row, row.described_by())? {
                 let reason = format!(
                     "the tasks that succeeded form more than {} separate ranges, or ran in more than {SOURCES_MAX} \
-                     jobs; submit the others as a new job, or retry the whole job",
+                     jobs; submit the remaining tasks as a new job, or retry the whole job",
                     TasksReused::RUNS_MAX
                 );
                 return Err(cannot_reuse(from, &reason));
             }
         }
         if succeeded.count() != self.earlier.task_counts().succeeded {
-            return Err(unreadable_job(from, &std::io::Error::other("rows are missing")));
+            return Err(unreadable_job(from, &std::io::Error::other("the records of some tasks are missing")));
         }
         let all = Run { first: 0, last: (plan.shard_count - 1) as ShardIndex };
         for task in succeeded.complement(all).iter() {
@@ -162,7 +169,10 @@ impl Selection<'_> {
     /// Reuses the result of every task that a [`Comparison`] finds unchanged, and notes why the others must run.
     fn take_unchanged(&mut self, plan: &Plan, stored: StoredTasks<'_>) -> Result<(), Fault> {
         if plan.shard_count.max(self.earlier.shard_count) > COMPARED_TASKS_MAX {
-            return Err(cannot_reuse(self.from, &format!("either job can have at most {COMPARED_TASKS_MAX} tasks")));
+            return Err(cannot_reuse(
+                self.from,
+                &format!("the earlier job and the new one can each have at most {COMPARED_TASKS_MAX} tasks"),
+            ));
         }
         let mut comparison = Comparison::new(self.context, stored, self.id, self.job, &plan.body, self.from)?;
         for task in 0..plan.shard_count as ShardIndex {
@@ -182,7 +192,8 @@ impl Selection<'_> {
         Ok(())
     }
 
-    /// Reuses the result in an earlier `row` for a task. Returns `false` if that would exceed a limit.
+    /// Reuses the earlier result in `row` for `task`. Returns `false` if that would exceed the limit on separate ranges
+    /// of reused tasks, or on the jobs that they come from.
     fn take(&mut self, task: ShardIndex, row: &TaskRow, described_by: JobId) -> Result<bool, Fault> {
         let (source, number) = row.ran_as();
         // A task that directly follows a reused one extends that run, and needs no new one.
@@ -221,7 +232,8 @@ impl Selection<'_> {
     }
 }
 
-/// Commits one of the facts that record a job's reused results, lineage or checkpoints. Blocks.
+/// Commits one of the facts that record what a job takes from earlier jobs: reused results, checkpoints, or the agents
+/// that computed them. Blocks the thread.
 pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault> {
     let Context { hub, meter, runtime, blobs, .. } = context;
     match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact))) {

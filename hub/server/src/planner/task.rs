@@ -1,4 +1,5 @@
-//! The planner's task: records an effect's start if necessary, runs it, and records its outcome.
+//! The planner's background task. For each effect that is due, such as planning a job, it records the start in the log
+//! if necessary, runs the effect, and records the outcome.
 
 use super::inputs::commit;
 use super::machine::{EffectTracker, Start};
@@ -13,7 +14,8 @@ use tracing::{Instrument, debug, info_span};
 /// Maximum time between polls of the state.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// Starts the effects that are due whenever this node is the leader, until the log shuts down.
+/// Plans jobs and builds their result documents as they become due, whenever this node is the leader. Runs until the
+/// log shuts down.
 pub async fn run(planner: &Planner) {
     let hub = &planner.hub;
     let mut machine = EffectTracker::default();
@@ -46,7 +48,7 @@ pub async fn run(planner: &Planner) {
     }
 }
 
-/// Runs one effect.
+/// Runs one effect, such as planning a stage of a job, and commits its outcome. Returns the effect's ID.
 ///
 /// If the leader rejects the effect's start or outcome, a later poll decides whether to run it again. The sleep gives
 /// this node time to apply the newer state first.
@@ -58,7 +60,7 @@ async fn work(planner: Planner, start: Start) -> EffectId {
         match commit(hub, EffectStarted { effect, try_number, node: hub.node() }.into()).await {
             Ok(index) => started = Some(index),
             Err(error) => {
-                debug!(%effect, ?error, "failed to start effect");
+                debug!(%effect, ?error, "failed to record the start of the planner's work on a job");
                 tokio::time::sleep(INTERVAL).await;
                 return effect;
             }
@@ -73,7 +75,7 @@ async fn work(planner: Planner, start: Start) -> EffectId {
         () = hub.eventually(is_obsolete) => return effect,
     };
     if let Err(error) = commit(hub, outcome).await {
-        debug!(%effect, ?error, "failed to record effect outcome");
+        debug!(%effect, ?error, "failed to record the outcome of the planner's work on a job");
         tokio::time::sleep(INTERVAL).await;
     }
     effect

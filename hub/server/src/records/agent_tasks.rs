@@ -1,7 +1,7 @@
 //! An agent's running tasks and recent failures.
 //!
-//! No record is indexed by agent. The end of the log says which tasks the agent has had, and their records say how
-//! they ended.
+//! The records of tasks are not indexed by agent. Instead, the most recent events in the log say which tasks the agent
+//! has had, and the records of those tasks say how they ended.
 
 use super::attempts::tasks::TaskAttempts;
 use super::history::{History, Search, history_problem};
@@ -26,7 +26,7 @@ const TASKS_MAX: usize = 1000;
 /// Maximum number of failures in an answer.
 const FAILURES_MAX: usize = 10;
 
-/// Returns an agent's tasks in the projects that the caller sees.
+/// Returns an agent's running tasks and its recent failed attempts, in the projects that the caller may see.
 ///
 /// # Errors
 /// If the log or the records cannot be read.
@@ -100,7 +100,8 @@ async fn ended_leases(snapshot: &Snapshot, log: &History, agent: AgentId) -> Res
     Ok(ended)
 }
 
-/// Returns an agent's failed attempts at the last of the `ended` shards, until it has found enough. Blocks.
+/// Returns the agent's failed attempts at the tasks in `ended`, searching from the most recent backwards. Stops at
+/// `FAILURES_MAX` failures or `TASKS_MAX` tasks. Blocks the thread.
 fn failed_attempts(
     scan: &mut JobScan<'_>,
     agent: AgentId,
@@ -137,8 +138,9 @@ fn failed_attempts(
     Ok(failures)
 }
 
-/// Returns the first task of the next row, if it was assigned together with `task`. Events name only the first call of
-/// a batch, whose calls can end differently.
+/// Finds the next Python call that was assigned together with `task` but has a separate result. Returns its task
+/// number, or `None` if there is none. This is needed because events name only the first call of such a batch, although
+/// its calls can end differently.
 fn next_of_assignment(store: &Reader, job: JobId, task: ShardIndex) -> io::Result<Option<ShardIndex>> {
     let Some(row) = store.row(job, task)? else { return Ok(None) };
     let Some(next) = store.row(job, row.batch.last.saturating_add(1))? else { return Ok(None) };

@@ -1,7 +1,8 @@
 //! Lists what goes into the archive of a job's outputs.
 //!
-//! The whole list is made before the first byte is sent. Only then can a client be told why there is no archive, and
-//! only the whole list shows that no entry lies inside a link, through which it could be written outside the folder.
+//! The whole list is made before the first byte is sent, for two reasons. An error can be reported to the client only
+//! before the response starts. And only the whole list shows that no entry lies below a symbolic link, through which it
+//! could be unpacked outside the target folder.
 
 use super::JobSnapshot;
 use super::blobs::blob_problem;
@@ -20,19 +21,19 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// Maximum memory for one list, which is enough for about 150,000 files.
+/// Maximum memory for the list of an archive's files, which is enough for about 150,000 files.
 pub const LISTING_BYTES_MAX: usize = 30 << 20;
 const LISTING: MemoryCause = MemoryCause { pointer: "/spec", fix: "download fewer tasks at a time" };
-const FEWER_TASKS: &str = "download a part at a time, as with `?tasks=0-999`";
+const FEWER_TASKS: &str = "download the outputs of fewer tasks at a time, for example with `?tasks=0-999`";
 
-/// The contents of an archive.
+/// The contents of a downloadable archive of a job's outputs.
 #[derive(Default)]
 pub struct Listing {
     /// A small result document, which is not stored as a blob, with its path.
     pub document: Option<(String, Vec<u8>)>,
-    /// The stored files, the empty folders and the links. No entry's path is a folder of another's.
+    /// The stored files, the empty folders and the symbolic links. No entry's path lies below that of another entry.
     pub entries: Vec<TreeEntry>,
-    /// What a user might expect in the archive, and will not find there.
+    /// Notes for the user on what the archive leaves out, such as the outputs of failed tasks.
     pub omissions: Vec<String>,
 }
 
@@ -130,17 +131,18 @@ fn list_outputs(rows: Rows<'_>, selection: &Selection) -> Result<Listing, Proble
     let left_out_count = refused_count + unsafe_count;
     if left_out_count > 0 {
         let outputs = counted(left_out_count, "output");
-        omissions.push(format!("{outputs} left out as unsafe to unpack, such as version control"));
+        omissions.push(format!("{outputs} left out as unsafe to unpack, such as version control files"));
     } else if entries.is_empty() {
         omissions.push("these tasks have no output files".into());
     }
     Ok(Listing { document: None, entries: merge(entries)?, omissions })
 }
 
-/// Says how many of the selected tasks contribute nothing because they did not succeed.
+/// Returns a note for the user that says how many of the selected tasks did not succeed. Returns `None` if all of them
+/// succeeded, or if only failed tasks were selected.
 ///
 /// # Errors
-/// If one of them may still finish.
+/// If one of the selected tasks has not finished yet.
 fn omitted_tasks(rows: Rows<'_>, selection: &Selection) -> Result<Option<String>, Problem> {
     let task_count = selection.tasks.end - selection.tasks.start;
     let mut finished_count = 0;
@@ -163,8 +165,9 @@ fn omitted_tasks(rows: Rows<'_>, selection: &Selection) -> Result<Option<String>
     Ok(Some(format!("{summary}, and their outputs are only in the archive with failed=true")))
 }
 
-/// Returns whether an entry stays below the archive's folder on every system, and if it is a link, also leads to an
-/// ordinary path there.
+/// Returns whether an entry is safe to unpack: its path stays inside the archive's folder on every operating system. If
+/// it is a symbolic link, its target must also be inside that folder, and outside version control folders such as
+/// `.git`.
 fn is_safe(entry: &TreeEntry) -> bool {
     if can_escape_on_windows(&entry.path) {
         return false;
@@ -175,7 +178,8 @@ fn is_safe(entry: &TreeEntry) -> bool {
     is_ordinary && !can_escape_on_windows(target)
 }
 
-/// Returns whether Windows would find a drive in a path, or would read one of its names as `..`.
+/// Returns whether a path could lead out of its folder on Windows, because it starts with a drive letter or has a name
+/// that Windows reads as `..`.
 fn can_escape_on_windows(path: &str) -> bool {
     let has_drive = matches!(path.as_bytes(), [letter, b':', ..] if letter.is_ascii_alphabetic());
     // Windows ignores the spaces at the end of a name.
@@ -198,10 +202,13 @@ fn merge(mut entries: Vec<TreeEntry>) -> Result<Vec<TreeEntry>, Problem> {
     entries.retain(|entry| entry.kind != EntryKind::Folder || empty_folders.contains(&entry.path));
 
     if let Some((first, second)) = collision(&entries, TreeEntry::path) {
-        let detail = format!("the outputs `{}` and `{}` of two tasks cannot both be saved", first.path, second.path);
+        let detail = format!(
+            "the outputs `{}` and `{}` of two tasks cannot both be saved, because their paths conflict",
+            first.path, second.path
+        );
         return Err(Problem::new(Code::NotSupported, detail).with_fix(FEWER_TASKS));
     }
-    // Where names are compared without case, a link could still stand in for a folder. Nothing is written through such
+    // On a case-insensitive file system, a link could still take the place of a folder. Nothing is written through such
     // a link if the files come first, and then the links from the deepest upwards.
     entries.sort_by_key(|entry| match entry.kind {
         EntryKind::Link { .. } => Some(Reverse(parents(&entry.path).count())),

@@ -1,4 +1,4 @@
-//! The blobs that jobs hold: their sizes, their contents, and the problems of reading them.
+//! Reads the blobs that jobs reference, measures their storage, and converts read errors into API errors.
 
 use super::snapshot::JobScan;
 use super::{Snapshot, unreadable};
@@ -28,9 +28,10 @@ pub fn bytes_of(hub: &Hub, owner: Owner, digest: &Digest) -> Result<Option<u64>,
     owner.bytes_of(hub, digest).map_err(unreadable)
 }
 
-/// Returns whether a lease's task resumes from this blob, and an agent has uploaded it for that task.
+/// Returns whether the blob `digest` is the checkpoint from which the task of `lease` resumes, and an agent has
+/// uploaded the blob for that task.
 ///
-/// A result can name any blob of its job as a checkpoint, so being named is not enough.
+/// The upload has to be checked, because an agent's result can name any blob of its job as a checkpoint.
 pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bool, Problem> {
     let source = hub.read(|world| {
         let job = world.jobs.get(lease.job)?;
@@ -51,7 +52,7 @@ pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bo
     Ok(upload.map_err(unreadable)?.is_some())
 }
 
-/// Streams a slice, which must not be empty, of one of an owner's blobs.
+/// Streams a byte range, which must not be empty, of one of the blobs that `owner` may read.
 pub async fn read_slice(hub: &Hub, store: &BlobStore, owner: Owner, slice: Slice) -> Result<Parts, Problem> {
     let Slice { digest, offset, bytes } = slice;
     let size = bytes_of(hub, owner, &digest)?;
@@ -60,7 +61,8 @@ pub async fn read_slice(hub: &Hub, store: &BlobStore, owner: Owner, slice: Slice
     store.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(storage_problem)
 }
 
-/// Measures the storage of one project or of all, and finds the jobs that hold the most.
+/// Measures the storage of the project `only`, or of all projects if it is `None`, and finds the jobs that use the
+/// most.
 pub async fn usage(requester: &Requester, snapshot: Snapshot, only: Option<ProjectId>) -> Result<Usage, Problem> {
     requester.run(only, move |_: &Meter| snapshot.scan(|scan| measure(scan, only))).await?
 }
@@ -93,7 +95,7 @@ fn measure(scan: &mut JobScan<'_>, only: Option<ProjectId>) -> io::Result<Usage>
     Ok(usage)
 }
 
-/// Describes a lost blob, with the projects and jobs that hold it.
+/// Describes a lost blob, with the projects and jobs that reference it.
 pub fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
     let blobs = world.tenants.blobs();
     let mut projects = BTreeSet::new();

@@ -1,4 +1,4 @@
-//! Recomputes a job's running estimate from the results in the log.
+//! Recomputes from the log how a job's estimate of its final result changed as its shards finished.
 
 use super::history::{History, IndexKey, Search, history_problem};
 use crate::requester::Requester;
@@ -33,7 +33,8 @@ struct Folded {
     estimates: Vec<Estimate>,
 }
 
-/// Replays a single-stage job's results from the log, and returns its running estimates.
+/// Replays a job's results from the log, and returns the estimate of its final result after 1, 2, 4, … shards. The list
+/// is empty unless the job has a single stage and its kind gives estimates.
 pub async fn estimates(
     requester: &Requester,
     history: &History,
@@ -131,7 +132,7 @@ impl Folded {
         true
     }
 
-    /// Records the estimate for the results so far. Returns false if the accumulator has none.
+    /// Records the estimate for the results so far. Returns `false` if the job's kind gives no estimate.
     fn record_estimate(&mut self) -> bool {
         let is_new = self.estimates.last().is_none_or(|last| last.shards < self.shard_count);
         if self.shard_count == 0 || !is_new {

@@ -1,7 +1,7 @@
 //! The ledger entries of one account, newest first.
 //!
-//! The state has only balances, so entries come from the log. A statement walks back from a known balance and undoes
-//! each entry, which spares it a replay.
+//! The state has only balances, so entries come from the log. A statement walks back from a known balance and subtracts
+//! each entry to get the balance before it, so the state does not have to be replayed.
 
 use super::Snapshot;
 use super::history::{History, IndexKey, PAGE_EVENTS_MAX, Scan, Search, past_problem};
@@ -15,10 +15,10 @@ use forge_projections::ledger::Account;
 use forge_projections::{World, job_of};
 use std::sync::Arc;
 
-/// How far back an account has been read.
+/// The position of a reader that goes backwards through an account's entries, with the balance at that position.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cursor {
-    /// The latest event that has yet to be read, or `None` at the end.
+    /// The latest event that has yet to be read, or `None` if no entries are left.
     pub upto: Option<EventIndex>,
     /// The balance after that event, in microcredits.
     pub balance: i128,
@@ -30,13 +30,14 @@ pub struct Entries {
     pub past: Arc<PastStates>,
     pub snapshot: Snapshot,
     pub account: Account,
-    /// The caller's project, in whose queue any replay waits.
+    /// The caller's project. Replays of the log are queued by project, so this determines where a replay waits.
     pub project: Option<ProjectId>,
     pub user: Option<UserId>,
 }
 
 impl Entries {
-    /// Returns the cursor at the end of a period. That takes a replay if the period ends before the state.
+    /// Returns a cursor from which to read backwards through a period that ends at `time`. If that is before the
+    /// snapshot's time, the log is replayed to get the balance then.
     ///
     /// # Errors
     /// If the state at that time is unavailable.
@@ -56,8 +57,8 @@ impl Entries {
         Cursor { upto: Some(EventIndex(world.head.events)), balance: world.ledger.balance(self.account) }
     }
 
-    /// Returns up to `limit` entries, none earlier than `from`, and moves the cursor past them. There may be none even
-    /// if more follow.
+    /// Returns up to `limit` entries, none earlier than `from`, and moves the cursor past them. The list can be empty
+    /// even though more entries remain, so check `cursor.upto`.
     ///
     /// # Errors
     /// If history cannot be read.
@@ -126,10 +127,11 @@ impl Entries {
         }
     }
 
-    /// Renders the events of a batch that change the account, and the voided payments that may.
+    /// Returns the events of a batch that change the account, in their exported form. Every `credit.voided` event of
+    /// the account's owner is included, because its amounts are filled in only later.
     ///
-    /// That includes payments for spot checks, which are usually hidden, because a job pays for the verification that
-    /// it requested. A payment reveals that a check has finished, but not of which shard.
+    /// The result includes payments for spot checks, which are usually hidden from clients, because a job pays for the
+    /// verification that it requested. A payment reveals that a check has finished, but not which shard was checked.
     fn select(&self, batch: &EventBatch) -> Vec<Exported> {
         let mut selected = Vec::new();
         for (index, event) in batch.events() {

@@ -9,10 +9,12 @@ use forge_projections::World;
 use std::collections::BTreeMap;
 use std::io;
 
-/// Maximum number of a project's retired jobs, and of its uploads, that one pass deletes, so that projects take turns.
+/// Maximum number of a project's finished jobs on disk, and separately of its uploads, that one pass of retention
+/// deletes, so that projects take turns.
 pub const EXPIRED_MAX: usize = 256;
 
-/// Returns the deletions of the jobs that ended, and the uploads that were last used, by their project's cutoff.
+/// Returns the events that delete expired data: the jobs that ended, and the uploads that were last used, no later than
+/// their project's time in `cutoffs`.
 pub async fn due(snapshot: Snapshot, cutoffs: BTreeMap<ProjectId, Timestamp>) -> Result<Vec<Event>, Problem> {
     on_thread(move || snapshot.scan(|scan| expired(snapshot.world(), scan.store, &cutoffs))).await
 }
@@ -46,7 +48,8 @@ fn expired(world: &World, retired: &Reader, cutoffs: &BTreeMap<ProjectId, Timest
     Ok(deletions)
 }
 
-/// Returns the deletion of a job that holds files but has no record, as after a recovery that lost its first deletion.
+/// Returns the event that deletes `job` if it still references files although its record is gone, and otherwise `None`.
+/// Such a job remains if a disaster recovery loses the event that first deleted it.
 pub fn leftover(hub: &Hub, job: JobId) -> Result<Option<JobDeleted>, Problem> {
     read_with(hub, &[job], |world| {
         if !world.jobs.may_be_retired(job) {

@@ -16,10 +16,11 @@ use forge_projections::explain::{Audience, Explainer, reuse};
 /// Number of a task's latest attempts that are listed.
 const ATTEMPTS_MAX: usize = 10;
 
-/// Explains a job or one of its shards, as far as the state can.
+/// Explains the current state of a job, or of one of its shards. Uses only the state in memory, so a task's attempts
+/// and outcome have to be added with `add_task`.
 ///
 /// # Errors
-/// 404 if the job skips the shard.
+/// 404 if the job has no such shard to explain.
 pub fn job(
     job: FoundJob<'_>,
     shard: Option<ShardIndex>,
@@ -49,7 +50,7 @@ pub fn job(
     Ok(explanation)
 }
 
-/// Adds a task's attempts and its outcome to its explanation. The state keeps neither.
+/// Adds a task's attempts and its outcome to its explanation. Both are read from disk, because the state keeps neither.
 pub async fn add_task(
     requester: &Requester,
     history: &History,

@@ -1,4 +1,4 @@
-//! What can be said about one job without reading its tasks.
+//! Describes one job for the API, as far as that is possible without reading its tasks.
 
 use crate::bodies;
 use crate::handle::Hub;
@@ -10,7 +10,7 @@ use forge_projections::World;
 use forge_projections::explain::{Supplies, message};
 use forge_projections::jobs::{Job as JobRecord, JobResult, JobState};
 
-/// A job, and a state that has it.
+/// A job that a lookup has found, together with the cluster's state in which it was found.
 #[derive(Clone, Copy)]
 pub struct FoundJob<'w> {
     pub id: JobId,
@@ -36,7 +36,8 @@ impl FoundJob<'_> {
         self.status_with(&mut Supplies::default())
     }
 
-    /// Like [`FoundJob::status`], for one of many jobs of the same state.
+    /// Like [`FoundJob::status`], but for describing many jobs of one cluster state. `supplies` caches what the agents
+    /// can offer, so that this is not computed for each job.
     pub(super) fn status_with(self, supplies: &mut Supplies) -> Job {
         let now = if self.is_past { self.world.at } else { self.hub.clock().now() };
         let mut job =
@@ -72,7 +73,8 @@ impl FoundJob<'_> {
         }
     }
 
-    /// Returns a test of later states: whether the job has changed after event `since` or, without that, has ended.
+    /// Returns the condition on which a long poll for this job ends. The condition holds for a state in which the job
+    /// has changed after event `since` or, if `since` is `None`, in which the job has ended.
     pub fn watch(self, since: Option<u64>) -> impl Fn(&World) -> bool + use<> {
         let id = self.id;
         let record = self.record.clone();

@@ -1,4 +1,4 @@
-//! Finds and totals the jobs of groups, which may be in the state or retired.
+//! Finds and totals the jobs of a group, both those in memory and the finished ones that have moved to disk (retired).
 
 pub use crate::retired::Member;
 
@@ -19,7 +19,7 @@ use forge_spec::faults::excerpt;
 use std::collections::BTreeMap;
 use std::io;
 
-/// Maximum number of a group's retired jobs that one request considers.
+/// Maximum number of a group's retired jobs (finished jobs that have moved to disk) that one request considers.
 pub const MEMBERS_MAX: usize = 100_000;
 
 /// Returns the 404 problem for an unknown group.
@@ -136,12 +136,13 @@ impl<'w> Groups<'w> {
         Groups { world, project, in_state }
     }
 
-    /// Returns a group's jobs that have not retired.
+    /// Returns the jobs of a group that are still in the state in memory, that is, have not been moved to disk.
     fn in_state(&self, group: GroupId) -> &[JobId] {
         self.in_state.get(&group).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns a group's jobs, oldest first. Of the retired ones, it has the newest [`MEMBERS_MAX`].
+    /// Returns a group's jobs, oldest first. Of the finished jobs that have moved to disk, only the newest
+    /// [`MEMBERS_MAX`] are included.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.

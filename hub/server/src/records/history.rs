@@ -1,7 +1,8 @@
 //! Searches the log, skipping segments that cannot contain a match.
 //!
-//! Sealed segments are immutable, so each is scanned once in the background and the keys it mentions are stored in the
-//! local database ([`Kv`]). Segments that have not been indexed yet are always read.
+//! Sealed archive segments of the log are immutable, so each is scanned once in the background, and the jobs, projects
+//! and event types that it mentions are stored in the local database ([`Kv`]). Segments that have not been indexed yet
+//! are always read.
 
 use crate::handle::{Hub, horizon};
 use crate::storage::kv::Kv;
@@ -30,9 +31,11 @@ use tracing::warn;
 const CPU_SHARE: u32 = 32;
 /// How long the indexer works between sleeps.
 const WORK: Duration = Duration::from_millis(2);
-/// The log can only be read forwards, so a descending page reads ever earlier windows, each twice as long as the last.
+/// The minimum number of events in the first window that a newest-first page reads. The log can only be read forwards,
+/// so such a page reads ever earlier windows of events, each twice as long as the last.
 const WINDOW_EVENTS_MIN: u64 = 128;
-/// The [`Scan::events_max`] of a list that has page tokens.
+/// Roughly how many events are read for one page of a paginated list, before the page ends early. See
+/// [`Scan::events_max`].
 pub const PAGE_EVENTS_MAX: u64 = 4 * SEGMENT_EVENTS;
 
 /// A searchable attribute of an event.
@@ -40,7 +43,7 @@ pub const PAGE_EVENTS_MAX: u64 = 4 * SEGMENT_EVENTS;
 pub enum IndexKey {
     Job(JobId),
     Project(ProjectId),
-    /// The provider whose keys may see the event.
+    /// The provider whose API keys may see the event.
     Provider(ProviderId),
     /// The event's subject, unless it is a job.
     Subject(String),
@@ -60,7 +63,8 @@ impl fmt::Display for IndexKey {
     }
 }
 
-/// A query. A segment matches if it mentions at least one key from each group.
+/// A query that selects the archive segments of the log that are worth reading. A segment matches if, for each group of
+/// `IndexKey`s, it mentions at least one key of that group.
 #[derive(Clone, Debug, Default)]
 pub struct Search(Vec<Vec<String>>);
 
@@ -104,8 +108,9 @@ impl History {
         History { hub, kv }
     }
 
-    /// Streams batches from the one containing the event after `after` to the end of the log, skipping segments that do
-    /// not match. Fails if that event is not after the horizon.
+    /// Streams the log's batches, from the one that contains the event after `after` to the end, skipping archive
+    /// segments that do not match `search`. Fails if that event cannot be read because it has been pruned or precedes
+    /// an upgrade.
     pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader =
             HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
@@ -125,11 +130,12 @@ impl History {
 
     /// Returns a page of matching events and, if more may follow, the last index that the page covers.
     ///
-    /// `select` renders the matches among a batch's events, and may leave out those up to the given index. A descending
-    /// list ends at the horizon.
+    /// `select` is given a batch and an index. It returns the batch's matching events, and may leave out those up to
+    /// that index. A descending list ends at the oldest readable event, that is, where the log was last pruned or
+    /// upgraded.
     ///
     /// # Errors
-    /// If `select` fails, the log is unreadable, or an ascending page starts before the horizon.
+    /// If `select` fails, the log is unreadable, or an ascending page starts before the oldest readable event.
     pub async fn page(
         &self,
         search: Search,
@@ -189,7 +195,8 @@ impl History {
         Ok((found, None))
     }
 
-    /// Returns the ranges of events after `after` that may match `search` and are after the horizon.
+    /// Returns the ranges of events after `after` that may match `search`. Events that have been pruned or precede an
+    /// upgrade are left out.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
         let segments = self.hub.log().segments(after);
         // Read the horizon after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
@@ -198,7 +205,7 @@ impl History {
     }
 }
 
-/// Converts a log read error to a problem.
+/// Converts an error from reading the log into the API error that the client sees.
 pub fn history_problem(error: &ReadError) -> Problem {
     match error {
         ReadError::Incomplete { from } => {
@@ -225,7 +232,7 @@ pub fn history_problem(error: &ReadError) -> Problem {
     }
 }
 
-/// Describes why a past state is unavailable.
+/// Converts the reason why a past state is unavailable into the API error that the client sees.
 pub fn past_problem(error: PastError) -> Problem {
     match error {
         PastError::NotReached { .. } | PastError::BeforeStart { .. } => {
@@ -243,7 +250,8 @@ pub fn before_upgrade(last: EventIndex, release: Release) -> String {
     format!("events up to {last} were written by release {release}, before an upgrade")
 }
 
-/// An iterator over ascending event ranges. The last range is open-ended.
+/// An iterator over the ranges of event indices that a search has to read, in ascending order. The last range is
+/// open-ended.
 #[derive(Debug)]
 pub struct EventRanges {
     kv: Option<Arc<Kv>>,
@@ -359,7 +367,8 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
     }
 }
 
-/// Scans a segment and stores the keys that it mentions, unless it is indexed already. Sleeps to keep to [`CPU_SHARE`].
+/// Scans an archive segment and stores the jobs, projects and other keys that it mentions, unless it is indexed
+/// already. Sleeps in between, to use at most 1/[`CPU_SHARE`] of a CPU.
 async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::Result<()> {
     if kv.is_indexed(&segment)? {
         return Ok(());
@@ -388,7 +397,8 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
     indexing.await.map_err(io::Error::other)?
 }
 
-/// Adds an index key for the project of each retired job in `keys`, which the state no longer knows.
+/// Adds an index key for the project of each job in `keys` that has finished and moved to disk. The state no longer
+/// knows the projects of such jobs.
 fn add_projects_of_retired_jobs(hub: &Hub, keys: &mut BTreeSet<IndexKey>) -> io::Result<()> {
     let jobs = keys.iter().filter_map(|key| if let IndexKey::Job(job) = key { Some(*job) } else { None });
     let jobs: Vec<JobId> = hub.read(|world| jobs.filter(|job| world.jobs.may_be_retired(*job)).collect());

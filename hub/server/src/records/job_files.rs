@@ -13,25 +13,27 @@ use forge_projections::{RowOutcome, TaskRow};
 use forge_tasks::command::{EntryKind, Slice, TaskList, TaskResult, TaskValue, merge_changes};
 use serde_json::Value;
 
-/// Smaller values are copied into a common blob, which costs less than a download for each.
+/// Minimum size at which a Python return value is passed to a later job in the blob that it already has. Smaller values
+/// are copied into a common blob, which costs less than a download for each.
 const REFERENCE_BYTES_MIN: u64 = 1 << 20;
-/// Size of the parts in which values are copied.
+/// Size of the chunks in which the return values of Python calls are copied.
 const PART_BYTES: u64 = 256 << 10;
-/// Memory per byte of a result document that is parsed.
+/// Bytes of memory to reserve for each byte of a result document that is parsed.
 const DOCUMENT_FACTOR: u64 = 8;
 const DOCUMENT: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with a smaller result document" };
-/// Memory per byte of a change to a working directory, for the growing lists before and after the merge.
+/// Bytes of memory to reserve for each byte of the list of files that tasks have changed in their working directory. It
+/// covers the growth of that list, and the merged list that is built from it.
 const CHANGE_FACTOR: u64 = 4;
 const CHANGES: MemoryCause = MemoryCause { pointer: "/after", fix: "use a job with fewer output files" };
 
-/// A job that has finished. All methods block.
+/// A job that has finished, with access to its output files and values. All methods block the thread.
 pub struct FinishedJob {
     id: JobId,
     pub job: Job,
     inputs: Vec<InputFile>,
 }
 
-/// Returns a result document, which may be a blob.
+/// Returns the bytes of a job's result document, reading them from a blob if the document is not stored inline.
 ///
 /// # Errors
 /// Any error from `blobs`.
@@ -43,7 +45,8 @@ pub fn document(result: &JobResult, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault>
     blobs.whole(&result.digest, result.bytes)
 }
 
-/// Returns a task's return value. The first task of a batch holds the values of the whole batch.
+/// Returns the return value that a Python task's record holds. For a batch of calls, the first task's record holds the
+/// values of the whole batch, and the others give `None`.
 fn value_of(row: TaskRow) -> Option<TaskValue> {
     match row.outcome {
         RowOutcome::Result(result) if row.task == row.batch.first => TaskResult::decode(&result)?.value,
@@ -98,8 +101,12 @@ impl FinishedJob {
         visit: &mut dyn FnMut(TreeEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let submitted = &self.job.submitted;
-        let malformed =
-            || Fault::new(FailureCode::JobUnreadable, format!("this build cannot read the result of {}", self.id));
+        let malformed = || {
+            Fault::new(
+                FailureCode::JobUnreadable,
+                format!("this release of the hub cannot read the result of {}", self.id),
+            )
+        };
         if self.job.state != JobState::Succeeded && self.job.task_counts().succeeded == 0 {
             return Ok(());
         }
@@ -149,7 +156,8 @@ impl FinishedJob {
                         visit(entry)?;
                         continue;
                     }
-                    // Where a change goes depends on the other tasks.
+                    // The final path of a changed file depends on what the other tasks have changed, so collect them
+                    // all first.
                     let target_bytes = if let EntryKind::Link { target } = &entry.kind { target.len() } else { 0 };
                     change_bytes += size_of::<TreeEntry>() + entry.path.len() + target_bytes;
                     blobs.reserve((CHANGE_FACTOR * change_bytes as u64).next_power_of_two(), CHANGES)?;
@@ -163,7 +171,8 @@ impl FinishedJob {
         })
     }
 
-    /// Calls `visit` with each output of any task, under both of the paths at which a client may have saved it.
+    /// Calls `visit` twice for each output file of each task, once for each path at which a client may have saved the
+    /// file: inside the task's own folder, and at the file's plain path.
     ///
     /// # Errors
     /// The first error from `visit` or `blobs`, or `job_unreadable`.
@@ -188,10 +197,11 @@ impl FinishedJob {
         Ok(())
     }
 
-    /// Returns at most `parts_max` files with the records of a Python job's calls, in the order of its items. The job
-    /// that `blobs` belongs to then holds them.
+    /// Returns the return values of this Python job's calls, in task order, as at most `parts_max` files, so that a
+    /// later job can take them as an argument. The later job, to which `blobs` belongs, then references those files.
     ///
-    /// A large value stays in its own blob. Consecutive small ones are copied into one, as are all beyond the limit.
+    /// A large value stays in its own blob. Consecutive small values are copied into one blob, as are all values that
+    /// remain when `parts_max` is reached.
     ///
     /// # Errors
     /// Any error from `blobs`, or `job_unreadable`.
@@ -221,7 +231,8 @@ impl FinishedJob {
         Ok(parts.into_iter().map(|(digest, bytes)| TreeEntry::of_blob(self.id.to_string(), digest, bytes)).collect())
     }
 
-    /// Checks that a scan found one row for each successful task. It may not if the job was deleted meanwhile.
+    /// Checks that a scan found `row_count` results, one for each successful task. It finds fewer if the job was
+    /// deleted meanwhile.
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
         if row_count != self.job.task_counts().succeeded {
             let detail = format!("job {} was deleted while it was being read", self.id);

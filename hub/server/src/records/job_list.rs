@@ -1,4 +1,5 @@
-//! Lists and summaries of a project's jobs, which combine those in the state with the retired ones on disk.
+//! Lists and summaries of a project's jobs. They combine the jobs in the state with the *retired* ones, which have
+//! finished and moved to disk.
 
 use super::groups::{self, Groups, MEMBERS_MAX};
 use super::job_search::SearchText;
@@ -19,14 +20,16 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::ops::Range;
 
-/// Maximum number of retired jobs that one request reads. Only filters without an index can reach it.
+/// Maximum number of finished jobs that one request reads from disk. Only filters that the index cannot answer reach
+/// this limit.
 const SCANNED_JOBS_MAX: usize = 100_000;
-/// A page ends once it has read this many retired jobs that do not match.
+/// A page of a job list ends early once it has read this many finished jobs from disk that do not match the filter.
 const SKIPPED_JOBS_MAX: usize = 10_000;
-/// Maximum number of jobs that the groups on one page of a collapsed list stand for. Only their index entries are read.
+/// Maximum total number of jobs in the groups on one page, if the list shows each group as a single row (`collapse`).
+/// Only the index entries of those jobs are read.
 const COLLAPSED_JOBS_MAX: usize = 5 * MEMBERS_MAX;
 
-/// Selects some of a project's jobs. A field that is `None` matches any.
+/// Selects some of a project's jobs. A field that is `None` matches every job.
 pub struct JobFilter {
     pub project: ProjectId,
     pub states: Option<Vec<JobState>>,
@@ -48,7 +51,8 @@ pub struct JobFilter {
 }
 
 impl JobFilter {
-    /// Returns the conditions that the index knows. A job meets one if it has any of its terms.
+    /// Returns the parts of the filter that the index of finished jobs can look up. Each condition is a list of index
+    /// terms, such as a label or a name, and a job meets the condition if it has any of them.
     fn conditions(&self, world: &World) -> Vec<Vec<Term>> {
         let mut conditions = Vec::from_iter(self.labels.iter().map(|(name, value)| vec![Term::label(name, value)]));
         if let Some(name) = &self.name {
@@ -70,7 +74,8 @@ impl JobFilter {
         conditions
     }
 
-    /// Returns whether the index of retired jobs suffices to evaluate the filter, without reading any record.
+    /// Returns whether the index of finished jobs on disk suffices to evaluate the filter, without reading any job's
+    /// record.
     fn is_indexed(&self, world: &World) -> bool {
         self.name_prefix.is_none()
             && self.is_recalled.is_none()
@@ -102,7 +107,8 @@ impl JobFilter {
             && self.file.as_ref().is_none_or(|text| text.is_in_files(job))
     }
 
-    /// Returns the index classes and the range of IDs to search for matching jobs that have retired from `world`.
+    /// Returns where to look for matching jobs in the index of finished jobs on disk: the index classes (sets of jobs
+    /// with the same search term, project, kind and state), and the range of job IDs.
     fn narrow(&self, world: &World, retired: &Reader) -> io::Result<(Vec<Class>, Range<u64>)> {
         // Follow the condition that the fewest jobs meet. The others are checked against those jobs' records.
         let mut narrowest = Vec::new();
@@ -126,7 +132,8 @@ impl JobFilter {
         Ok((narrowest, ids))
     }
 
-    /// Returns the ids of the project's jobs that may match, in the state or retired, starting after the job `after`.
+    /// Returns the IDs of the project's jobs that may match, whether they are in memory or on disk, starting after the
+    /// job `after`.
     fn candidates<'w>(
         &self,
         world: &'w World,
@@ -148,13 +155,15 @@ impl JobFilter {
     }
 }
 
-/// Returns how much a retired job counts towards [`SCANNED_JOBS_MAX`]: once, and again for every 2 KiB to search.
+/// Returns how much reading a finished job from disk counts towards [`SCANNED_JOBS_MAX`]: 1, plus 1 for every 2 KiB of
+/// its spec and input paths.
 fn scan_weight(job: &JobRecord) -> usize {
     let path_bytes: usize = job.submitted.input_paths.iter().map(String::len).sum();
     1 + (job.submitted.spec.len() + path_bytes) / 2048
 }
 
-/// Returns a page of the matching jobs. With `collapses`, the first of each group stands for all of its jobs.
+/// Returns a page of the matching jobs. With `collapses`, only the first matching job of each group is listed, with a
+/// summary of the whole group.
 pub async fn page(
     requester: &Requester,
     snapshot: Snapshot,
@@ -173,7 +182,8 @@ pub async fn summary(requester: &Requester, snapshot: Snapshot, filter: JobFilte
     run(requester, snapshot, filter, |filter, scan| summarize(filter, scan.snapshot.world(), scan.store)).await
 }
 
-/// Runs `query` on a thread. It waits for its turn if the filter may have to read many jobs.
+/// Runs `query` on a blocking thread. If the filter may have to read many jobs, it first waits for a permit, which
+/// limits concurrent scans.
 async fn run<T: Send + 'static>(
     requester: &Requester,
     snapshot: Snapshot,
@@ -197,7 +207,7 @@ struct Search<'a, 's> {
     paging: &'a PageRequest,
     filter: &'a JobFilter,
     scan: &'a mut JobScan<'s>,
-    /// The sum of [`scan_weight`] over the retired jobs that have been read in vain.
+    /// The sum of [`scan_weight`] over the jobs that were read from disk but did not match the filter.
     scanned_count: usize,
 }
 
@@ -280,8 +290,8 @@ impl Search<'_, '_> {
     }
 }
 
-/// Counts the matching jobs by state, kind and reason for waiting, and totals their cost. If the filter has no index,
-/// it reads retired jobs newest first, up to [`SCANNED_JOBS_MAX`].
+/// Counts the matching jobs by state, kind and reason for waiting, and totals their cost. If the index cannot answer
+/// the filter, the finished jobs on disk are read newest first, up to [`SCANNED_JOBS_MAX`].
 fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<JobSummary> {
     let mut summary = JobSummary { as_of_index: world.head.events, ..JobSummary::default() };
     let mut spent = Credits(0);

@@ -1,4 +1,4 @@
-//! The texts by which a job can be found. They are all in its record, so a search reads no blobs.
+//! Text search over jobs. Everything that is searched is in the job's record, so a search reads no blobs.
 
 use forge_event::JobId;
 use forge_projections::jobs::Job;
@@ -49,8 +49,9 @@ impl SearchText {
             || job.input_names.iter().flatten().any(|name| self.is_in(name))
     }
 
-    /// Returns whether the text is the job's ID, one of its labels (`team=ocean`) or a string value in its spec, or part
-    /// of anything else that describes the job.
+    /// Returns whether a job matches the search text. The job's ID, a label with its value (`team=ocean`) and a string
+    /// value in the spec have to match in full. The name, group, kind, owner, command and file paths match if they
+    /// contain the text, and so do the labels if the text has no `=`.
     pub fn is_in_job(&self, id: JobId, job: &Job, owner: Option<&str>) -> bool {
         let SearchText(text) = self;
         let fact = &job.submitted;

@@ -1,10 +1,11 @@
-//! The one way out: answers to questions about jobs, groups, tasks, shards, attempts and ledger entries.
+//! Answers all read queries about jobs, groups, tasks, shards, attempts and ledger entries.
 //!
-//! An answer combines one state with `jobs.redb`, which may be ahead of it, and sometimes with the log. Callers never
+//! A finished job eventually *retires*: it moves from the state in memory to the database `jobs.redb`. An answer
+//! combines one state with that database, which may be ahead of the state, and sometimes with the log. Callers never
 //! learn whether a job has retired, because its record is put back into a private copy of the state.
 //!
-//! * [`find_job`] and [`read_with`] run a short query on the present, usually without copying the state.
-//! * A [`Snapshot`] pins the present or a past state, for anything longer. Do not keep one while waiting for events.
+//! * [`find_job`] and [`read_with`] run a short query on the current state, usually without copying it.
+//! * A [`Snapshot`] pins the current or a past state, for any longer query. Do not keep one while waiting for events.
 
 pub mod agent_tasks;
 pub mod archive;
@@ -48,17 +49,19 @@ pub fn find_job<T>(hub: &Hub, id: JobId, query: impl FnOnce(FoundJob<'_>) -> T) 
     })
 }
 
-/// Runs a short query on the present state, in which it finds each of `jobs` that exists.
+/// Runs a short query on the current state. The state that `query` sees also includes those of `jobs` that have
+/// finished and been moved to disk.
 pub fn read_with<T>(hub: &Hub, jobs: &[JobId], query: impl FnOnce(&World) -> T) -> Result<T, Problem> {
     hub.read_jobs(jobs, query).map_err(unreadable)
 }
 
-/// Returns whether this node's records have known damage.
+/// Returns whether this node's database of finished jobs and tasks is known to be damaged.
 pub fn are_damaged(hub: &Hub) -> bool {
     hub.retired().is_damaged()
 }
 
-/// Returns whether this node's records are about to be repaired, so that a failed query is worth repeating.
+/// Returns whether this node's database of finished jobs and tasks is damaged and about to be repaired, so that a
+/// failed query is worth repeating.
 pub fn are_awaiting_repair(hub: &Hub) -> bool {
     matches!(hub.retired().condition(), Condition::Damaged(_))
 }
@@ -72,6 +75,6 @@ async fn on_thread<T: Send + 'static>(
 
 /// Logs a failure to read `jobs.redb`, and returns the problem that the client sees.
 fn unreadable(error: io::Error) -> Problem {
-    tracing::error!(%error, "failed to read retired jobs");
+    tracing::error!(%error, "failed to read the database of finished jobs and tasks");
     Problem::new(Code::StorageDegraded, "this node cannot read its records of finished jobs and tasks; see its log")
 }

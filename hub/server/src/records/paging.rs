@@ -1,4 +1,4 @@
-//! The part of a list that one request asks for.
+//! Pagination: which part of a list a request asks for, and the page tokens that continue it.
 
 use forge_api::page;
 
@@ -8,9 +8,10 @@ pub struct PageRequest {
     /// Key of the previous page's last item.
     pub after: Option<u64>,
     pub descending: bool,
-    /// The number of tasks delivered so far, which the tokens of a Python job's values carry.
+    /// When listing a Python job's values: the number of tasks that earlier pages have delivered. The page token
+    /// carries it.
     pub task_count: Option<u64>,
-    /// The running balance of a statement, which its tokens carry instead of a task count.
+    /// When listing an account statement: the balance where the previous page ended. The page token carries it.
     pub balance: Option<i128>,
     /// The list's path, order and filters. A page token is only valid for this exact combination.
     pub list: String,

@@ -1,4 +1,5 @@
-//! The receipt of a finished job, with the digests of its files, and the check of a receipt against a replayed state.
+//! Builds the receipt of a finished job, including the digests of its files, and checks a receipt against a replay of
+//! the log.
 
 use super::JobSnapshot;
 use super::blobs::blob_problem;
@@ -42,13 +43,15 @@ pub async fn of_job(requester: &Requester, snapshot: &JobSnapshot) -> Result<Rec
         (Some(inputs), requester.run_with_blobs(job.record.project(), None, read).await?, None)
     };
     let recall = Explainer(job.world).recall(job.id, job.record).map(|(detail, _)| detail);
-    // The head at the end of a job is not known if it ended before the last upgrade. Any later one covers it too.
+    // The log's hash at the end of a job is not known if the job ended before the last upgrade. Use the current hash
+    // then, which covers the job's events too.
     let head = job.record.ending.as_ref().map_or(job.world.head, |ending| ending.head);
     let about = About::Job(Box::new(JobReceipt { facts, inputs, outputs, additions, recall }));
     Ok(bodies::receipt::receipt(job.world, head, about))
 }
 
-/// Returns whether `world`, the replayed state at a receipt's head, has what the receipt states.
+/// Returns whether the log confirms what a receipt states. `world` is the state that results from replaying the log up
+/// to the event that the receipt names.
 pub fn is_confirmed(about: &About, mut world: World) -> bool {
     match about {
         About::Provider(stated) => {
@@ -74,7 +77,8 @@ pub fn is_confirmed(about: &About, mut world: World) -> bool {
     }
 }
 
-/// Compares a receipt's facts with the log's. A receipt of release 0.3 has a job's folder, and lacks `machines`.
+/// Returns whether the facts that a receipt states about a job equal the `actual` ones from the log. Allows for
+/// receipts of release 0.3, which include the job's folder and lack `machines`.
 fn agree(stated: &JobFacts, actual: JobFacts) -> bool {
     let mut stated = stated.clone();
     hide_private_fields(&mut stated.request);
@@ -82,7 +86,8 @@ fn agree(stated: &JobFacts, actual: JobFacts) -> bool {
     stated == actual
 }
 
-/// Lists each input of a built-in kind under its file name, or else under its field.
+/// Lists the input files of a job of a built-in kind for its receipt. Each is listed under its file name or, if it has
+/// none, under the name of the spec field that refers to it.
 fn built_in_inputs(job: &Job) -> Files {
     let mut files = FileSet::default();
     for input in &job.inputs {

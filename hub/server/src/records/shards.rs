@@ -29,7 +29,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Returns the page.
+    /// Returns the requested page of the job's shards, with their attempts.
     pub async fn page(
         self,
         requester: &Requester,
@@ -132,7 +132,7 @@ async fn query<T: Send + 'static>(
 /// The attempts at a shard, as far as they are known.
 struct KnownAttempts {
     attempts: Vec<Attempt>,
-    /// `false` if earlier attempts are in a part of the log that is gone.
+    /// `false` if earlier attempts may be missing, because the part of the log that has them was not or cannot be read.
     is_complete: bool,
 }
 

@@ -9,10 +9,12 @@ use forge_projections::World;
 use std::io;
 use std::sync::Arc;
 
-/// Maximum number of retired jobs that a scan keeps in memory. Each may have a large spec and result.
+/// Maximum number of finished jobs that a scan keeps in memory after loading them from disk. Each may have a large spec
+/// and result.
 const LOADED_JOBS_MAX: u64 = 64;
 
-/// The records as of one event, whatever is committed later. Cheap to clone.
+/// A fixed view of the cluster's state and of its finished jobs as of one event, which later events do not change.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) hub: Hub,
@@ -26,12 +28,13 @@ impl Snapshot {
         Snapshot { hub: hub.clone(), world: Arc::new(hub.read(World::clone)), is_past: false }
     }
 
-    /// Wraps a state that has been replayed.
+    /// Wraps a past state that was rebuilt by replaying the log.
     pub fn past(hub: &Hub, world: Arc<World>) -> Snapshot {
         Snapshot { hub: hub.clone(), world, is_past: true }
     }
 
-    /// Returns the state, for questions that are not about finished jobs.
+    /// Returns the state in memory. It lacks the finished jobs that have moved to disk, so look jobs up with `job` or
+    /// `read_with` instead.
     pub fn world(&self) -> &Arc<World> {
         &self.world
     }
@@ -41,7 +44,8 @@ impl Snapshot {
         EventIndex(self.world.head.events)
     }
 
-    /// Runs a query on the state, in which it finds each of `jobs` that exists.
+    /// Runs a query on the snapshot's state. The state that `query` sees also includes those of `jobs` that have
+    /// finished and been moved to disk.
     pub fn read_with<T>(&self, jobs: &[JobId], query: impl FnOnce(&World) -> T) -> Result<T, Problem> {
         let mut copy = self.clone();
         copy.load(jobs)?;
@@ -54,7 +58,7 @@ impl Snapshot {
         Ok(if self.found(id).is_some() { Some(JobSnapshot { snapshot: self, id }) } else { None })
     }
 
-    /// Runs a query over any number of jobs. Blocks.
+    /// Runs a query that can look up any number of jobs, in memory or on disk. Blocks the thread.
     pub(super) fn scan<T>(&self, query: impl FnOnce(&mut JobScan<'_>) -> io::Result<T>) -> Result<T, Problem> {
         let scan = |store: &Reader| query(&mut JobScan { snapshot: self, store, loaded: self.clone() });
         self.hub.retired().scan(scan).map_err(unreadable)
@@ -73,7 +77,7 @@ impl Snapshot {
     }
 }
 
-/// A job as of one event. Cheap to clone.
+/// One job, together with a fixed view of the cluster's state as of one event. Cheap to clone.
 #[derive(Clone)]
 pub struct JobSnapshot {
     snapshot: Snapshot,
@@ -81,7 +85,7 @@ pub struct JobSnapshot {
 }
 
 impl JobSnapshot {
-    /// Returns the job and the state around it.
+    /// Returns the job, together with the cluster's state that contains it.
     pub fn get(&self) -> FoundJob<'_> {
         self.snapshot.found(self.id).expect("the job has been loaded")
     }
@@ -96,7 +100,8 @@ impl JobSnapshot {
 pub(super) struct JobScan<'a> {
     pub snapshot: &'a Snapshot,
     pub store: &'a Reader,
-    /// The snapshot with the retired jobs that were read last. They share one copy of the state.
+    /// A copy of the snapshot into which the most recently read jobs have been loaded from disk, so that each job does
+    /// not need a copy of the state of its own.
     loaded: Snapshot,
 }
 

@@ -1,18 +1,19 @@
-//! Notices damage to the database, and swaps in a replacement while the node runs.
+//! Notices damage to the database of finished jobs, and swaps in a replacement while the node runs.
 
 use super::tables::dump;
 use super::{RetiredJobs, guarded, lock};
 use std::io::{self, ErrorKind, Write};
 use std::sync::{Arc, Mutex};
 
-/// The health of the database of retired jobs.
+/// The health of the database in which a node keeps finished (retired) jobs and the results of tasks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum Condition {
     #[default]
     Intact,
     /// The database is damaged, and this is the first error. Changes stay queued, to be applied to the replacement.
     Damaged(String),
-    /// Neither the log nor a peer could replace the damaged database. Backups now leave out the damaged records.
+    /// The database is damaged, and could be rebuilt neither from the log nor from a peer. Backups leave out the
+    /// damaged records.
     Unrepaired(String),
 }
 
@@ -56,12 +57,12 @@ impl RetiredJobs {
         self.condition() != Condition::Intact
     }
 
-    /// Runs work on the database, and notes any damage that it meets.
+    /// Runs work on the database, and marks the database as damaged if the work fails because of corruption.
     pub(super) fn watched<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         guarded(work).inspect_err(|error| self.0.alarm.note(error))
     }
 
-    /// Writes a dump, and fails at the first damage.
+    /// Writes a dump of all records to `out`, including the queued changes. Fails at the first damaged record.
     pub(crate) fn export_intact(&self, out: &mut dyn Write) -> io::Result<()> {
         if self.queued_count() > 0 {
             self.write_durably()?;
@@ -92,7 +93,7 @@ impl RetiredJobs {
         let _writing = lock(&self.0.writing);
         let new_position = lock(&new.0.queue).position;
         if new_position.head.events < lock(&self.0.queue).dropped_upto {
-            return Err(io::Error::other("the replacement is out of date"));
+            return Err(io::Error::other("the replacement for the damaged database of finished jobs is out of date"));
         }
         std::fs::rename(from, to)?;
         *lock(&self.0.database) = lock(&new.0.database).take();

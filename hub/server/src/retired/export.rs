@@ -1,4 +1,4 @@
-//! Dumps the projection, for another node or for a backup.
+//! Dumps the database of finished jobs, for another node or for a backup.
 
 use super::tables::{self, dump};
 use super::{Condition, Reader, RetiredJobs, lock};
@@ -7,15 +7,16 @@ use forge_log::FrozenState;
 use std::io::{self, Write};
 
 impl RetiredJobs {
-    /// Writes a dump that includes at least the events up to `head`, for a snapshot. It fails at any damage, because
-    /// the receiver replaces its own records with the dump, and takes it to be complete.
+    /// Writes a dump of the finished jobs that covers at least the events up to `head`, for a snapshot. It fails at any
+    /// damaged record, because the receiver replaces its own records with the dump, and assumes that it is complete.
     pub(crate) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
         self.sync(head)?;
         self.export_stored(out)
     }
 
-    /// Returns a function that writes a dump of exactly the events up to `head`, however many follow meanwhile. Returns
-    /// `None` if the projection has not reached `head`, or its database is already beyond it.
+    /// Returns a function that dumps the finished jobs exactly as of `head`, however many events follow meanwhile.
+    /// Returns `None` if the events up to `head` have not been applied yet, or if the database on disk is already
+    /// beyond `head`.
     pub(crate) fn freeze_at(&self, head: Head) -> io::Result<Option<FrozenState>> {
         let _writing = lock(&self.0.writing);
         let mut queue = lock(&self.0.queue).clone();
@@ -32,7 +33,8 @@ impl RetiredJobs {
         Ok(Some(Box::new(move |out| jobs.write_backup(&reader, out))))
     }
 
-    /// Writes a dump without the records that could not be repaired. The manifest of the backup reports the damage.
+    /// Writes a dump of the finished jobs for a backup. Damaged records are left out if a repair has already failed,
+    /// and are an error otherwise. The backup's manifest reports the damage.
     fn write_backup(&self, reader: &Reader, out: &mut dyn Write) -> io::Result<()> {
         let mut on_damage =
             |error| if matches!(self.condition(), Condition::Unrepaired(_)) { Ok(()) } else { Err(error) };

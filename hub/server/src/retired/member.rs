@@ -5,7 +5,7 @@ use forge_event::{JobId, Timestamp};
 use forge_projections::jobs::{Job, JobState};
 use serde::{Deserialize, Serialize};
 
-/// One job of a group.
+/// The few facts about one job that are needed to summarise its group of jobs.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Member {
     pub id: JobId,

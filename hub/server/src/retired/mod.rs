@@ -78,29 +78,35 @@ pub const FILE: &str = "jobs.redb";
 const PAGE_CACHE_BYTES: usize = 8 << 20;
 /// Time between writes of the queued changes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
-/// With less free space than this, changes stay queued until a snapshot or their number requires a write.
+/// With less free disk space than this, the writer thread leaves changes in the queue. They are then written only when
+/// a snapshot needs them or the queue is full.
 const FREE_BYTES_MIN: u64 = 32 << 20;
-/// Once this many changes are queued, the fold writes them itself. That slows the log down to the speed of the disk.
+/// Once this many changes are queued, the code that applies events writes them to disk itself, instead of leaving that
+/// to the writer thread. That slows the log down to the speed of the disk.
 const QUEUED_MAX: usize = 32_768;
-/// Once the queued rows reach this size, the fold writes them itself instead of leaving that to the writer thread.
+/// Once the queued task results reach this size, the code that applies events writes them to disk itself, instead of
+/// leaving that to the writer thread.
 const QUEUED_ROW_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of deleted rows that one transaction purges. Other writes wait for it.
+/// Maximum number of records of deleted jobs that one transaction removes from the database. Other writes wait for that
+/// transaction.
 const PURGED_ROWS_MAX: usize = 4096;
-/// Maximum number of purge transactions between two writes. Other writes can run during the `PURGE_PAUSE` after each.
+/// Maximum number of transactions that remove the records of deleted jobs, between two writes of the queue. Other
+/// writes can run during the `PURGE_PAUSE` after each.
 const PURGES_MAX: usize = 8;
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The last batch that a projection includes.
+/// How far into the log the database of finished jobs is up to date: the cluster's ID, and the last batch that it
+/// includes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
 struct Position {
     cluster: Digest,
     head: Head,
 }
 
-/// The changes that are not durable yet.
+/// The changes to the database of finished jobs that have been applied in memory, but not yet written to disk.
 #[derive(Clone, Debug, Default)]
 struct Queue {
-    /// The position after these changes.
+    /// The point in the log that the database reaches once these changes are written.
     position: Position,
     /// The queued changes, oldest first, each with the index of the last event of its batch.
     changes: VecDeque<(u64, RetiredChange)>,
@@ -120,7 +126,8 @@ impl Queue {
         self.changes.push_back((events, change));
     }
 
-    /// Accounts for a database that has been replaced with one at `position`.
+    /// Updates the queue after the database has been replaced with one that is current up to `position`, dropping the
+    /// changes that the new database already has.
     fn advance(&mut self, position: Position) {
         self.drop_upto(position.head.events);
         if position.head.events > self.position.head.events {
@@ -136,7 +143,8 @@ impl Queue {
     }
 }
 
-/// Returns the approximate memory use of the rows in a change.
+/// Returns the approximate memory use of the task results, attempts or added tasks in a change. Other changes count as
+/// 0.
 fn row_bytes(change: &RetiredChange) -> usize {
     if let RetiredChange::AddAttempt(attempt) = change {
         let text_bytes = attempt.reported.as_ref().map_or(0, |reported| reported.text.len());
@@ -169,7 +177,8 @@ struct Shared {
     alarm: damage::Alarm,
 }
 
-/// A node's retired jobs. Cheap to clone. The default is an empty projection in memory.
+/// A node's database of *retired* jobs, which have finished and left the state in memory, and of the results of tasks.
+/// Cheap to clone. The default is an empty database in memory.
 ///
 /// Methods that return an [`io::Result`] may block, and fail if the database is corrupt or cannot be read or written.
 #[derive(Clone, Debug, Default)]
@@ -181,7 +190,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Turns a panic into an error, because redb panics on some corrupt pages.
 fn guarded<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(tables::corrupt("a page is malformed")))
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err(tables::corrupt("a database page is malformed")))
 }
 
 fn builder() -> redb::Builder {
@@ -205,7 +214,7 @@ fn open_error(path: &Path, error: DatabaseError) -> io::Error {
 }
 
 impl RetiredJobs {
-    /// Opens the projection in a data directory. If it is missing or corrupt, an empty one takes its place, which
+    /// Opens the database in a data directory. If it is missing or corrupt, an empty one takes its place, which
     /// `CommittedWorld::rebuild_retired` then fills.
     ///
     /// # Errors
@@ -223,7 +232,8 @@ impl RetiredJobs {
         let (position, database) = match guarded(open) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 let aside = path.with_extension("corrupt");
-                error!(%error, moved_to = %aside.display(), "the database of retired jobs is corrupt");
+                error!(%error, moved_to = %aside.display(), "the database of retired jobs is corrupt; moving it aside, \
+                    so that it can be rebuilt");
                 std::fs::rename(&path, aside)?;
                 open()?
             }
@@ -242,7 +252,8 @@ impl RetiredJobs {
         Ok(RetiredJobs(shared))
     }
 
-    /// Returns the projection as a node would find it after a crash, without the changes that were only queued.
+    /// Simulates a crash: returns the database as a node would find it afterwards, without the changes that were only
+    /// queued.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -275,7 +286,8 @@ impl RetiredJobs {
         Ok(slot.insert(Arc::new(database)).clone())
     }
 
-    /// Returns a retired job, whenever it retired.
+    /// Returns the record of a finished job that has moved to this database, or `None` if there is none. The job may
+    /// have moved here later than the state that the caller has read.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -289,7 +301,7 @@ impl RetiredJobs {
         self.watched(|| self.reader_with(concerns_job)?.get(id))
     }
 
-    /// Returns a reader of the database alone.
+    /// Returns a reader of the database on disk alone, without the queued changes.
     fn stored(&self) -> io::Result<Reader> {
         self.reader_with(|_| false)
     }
@@ -302,7 +314,8 @@ impl RetiredJobs {
         Reader::new(&*self.database()?, queued, self.0.alarm.clone())
     }
 
-    /// Returns a record of a task's blob that `is_wanted`.
+    /// Searches the records that say which tasks have uploaded or used the blob `digest`, and returns the first one
+    /// that `is_wanted` accepts.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -328,7 +341,7 @@ impl RetiredJobs {
         })
     }
 
-    /// Calls `visit` with every intact record of a task's blob, in the order of their digests.
+    /// Calls `visit` with every undamaged record of a blob that belongs to a task, in the order of the blobs' digests.
     ///
     /// # Errors
     /// As for [`RetiredJobs::scan`].
@@ -336,7 +349,8 @@ impl RetiredJobs {
         self.scan(|reader| reader.visit_blobs(visit))
     }
 
-    /// Puts those of the jobs `ids` that have retired from `world` back into it. See [`World::reinstate`].
+    /// Loads into `world` each job in `ids` that has finished and moved from that state to this database, so that
+    /// queries on `world` find it. See [`World::reinstate`].
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -351,9 +365,10 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Runs a query on a consistent view of the projection. A long query belongs on a blocking thread.
+    /// Runs a query on a consistent view of the database and its queued changes. A long query belongs on a blocking
+    /// thread.
     ///
-    /// The view includes all retired jobs and all rows of any state that was read before this call.
+    /// The view includes all finished jobs and task results that had been applied to any state read before this call.
     ///
     /// # Errors
     /// Any error from `query`, or see [`RetiredJobs`].
@@ -361,7 +376,8 @@ impl RetiredJobs {
         self.watched(|| query(&self.reader_with(|_| true)?))
     }
 
-    /// Keeps what has been counted in a job's rows until the job is deleted, so that they need not be read again.
+    /// Caches the summary (tally) of a job's task results until the job is deleted, so that the results need not be
+    /// read again. Does nothing if the database is damaged or the disk is nearly full.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -373,7 +389,7 @@ impl RetiredJobs {
         self.change(|database| tables::store_tally(database, job.0, tally))
     }
 
-    /// Returns the number of events that the projection includes.
+    /// Returns the number of the log's events that the database includes, counting the queued changes.
     pub(crate) fn event_count(&self) -> u64 {
         lock(&self.0.queue).position.head.events
     }
@@ -382,11 +398,14 @@ impl RetiredJobs {
         lock(&self.0.queue).changes.len()
     }
 
-    /// Queues the changes of the batch that took `world` from `before` to its head. The batch is skipped if the
-    /// projection already has it, or is too far behind and has to be rebuilt. Only the batch of a recovery may cause I/O.
+    /// Queues the changes that the last applied event batch makes to this node's database of finished jobs.
+    ///
+    /// `before` is the end of the log before that batch, and `world` is the state after it. The batch is skipped if the
+    /// database already has it, or if the database is so far behind the log that it has to be rebuilt. Only the batch
+    /// that records a disaster recovery may cause I/O.
     ///
     /// # Errors
-    /// `InvalidData` if the projection was built from a different log.
+    /// `InvalidData` if the database was built from a different log.
     pub(crate) fn record(&self, before: Head, world: &World) -> io::Result<()> {
         if world.cluster.incarnation().0 == world.head.events + 1 {
             // This batch records a recovery. The projection may be ahead of the surviving log, if it came with a
@@ -415,8 +434,9 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Removes the jobs that retired after `position`, which reads all of them, and the rows that were added after it.
-    /// Jobs deleted or relabelled since then stay so, and a row that has been replaced does not come back.
+    /// Rolls the database back to `position`, after a disaster recovery has discarded later events. Removes the jobs
+    /// and the task results that were added since, which requires reading every job. Deletions and changes of labels
+    /// are not undone, and a task result that has been replaced does not come back.
     fn rewind(&self, position: Position) -> io::Result<()> {
         self.write_durably()?;
         let _writing = lock(&self.0.writing);
@@ -425,8 +445,8 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Aligns the projection with a state that was loaded from a snapshot. If that state has no retired jobs or rows,
-    /// the projection simply advances to it, and need not be rebuilt from the log.
+    /// Aligns the database with a state that was loaded from a snapshot. If that state has never had finished jobs or
+    /// task results on disk, the database simply advances to it, and need not be rebuilt from the log.
     ///
     /// # Errors
     /// As for [`RetiredJobs::record`].
@@ -447,7 +467,8 @@ impl RetiredJobs {
         }
     }
 
-    /// Makes the projection durable up to `head` at least.
+    /// Writes the queued changes to disk, so that the database includes at least the events up to `head`. Fails if
+    /// those events have not been applied to it.
     pub(crate) fn sync(&self, head: Head) -> io::Result<()> {
         if self.event_count() < head.events {
             return Err(io::Error::other(format!("{FILE} is behind the log and has not been rebuilt yet")));
@@ -464,7 +485,8 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Purges some rows of deleted jobs, and returns whether there were any. It does not reopen a closed database.
+    /// Removes some of the task records of deleted jobs, and returns whether there were any. It does not reopen a
+    /// closed database.
     fn purge(&self) -> io::Result<bool> {
         let _writing = lock(&self.0.writing);
         if lock(&self.0.database).is_none() {
@@ -496,13 +518,14 @@ impl RetiredJobs {
             && self.queued_count() > 0
             && let Err(error) = self.write_durably()
         {
-            error!(%error, "failed to write retired jobs; they will be recovered from the log at the next start");
+            error!(%error, "failed to write finished jobs to disk; they will be recovered from the log at the next \
+                start");
         }
         let _writing = lock(&self.0.writing);
         self.release();
     }
 
-    /// Replaces the contents with a dump, unless they are at least as new.
+    /// Replaces the database's contents with a dump, unless the database is already at least as recent as the dump.
     pub(crate) fn import(&self, dump: &mut dyn Read) -> io::Result<()> {
         let _writing = lock(&self.0.writing);
         let position = self.change(|database| tables::dump::import(database, dump))?;
@@ -511,7 +534,8 @@ impl RetiredJobs {
     }
 }
 
-/// Writes queued changes and purges deleted rows until the projection is dropped. Failed writes are retried.
+/// The writer thread: writes queued changes and removes the task records of deleted jobs, until the database is
+/// dropped. Failed writes are retried.
 fn write_regularly(shared: &Weak<Shared>) {
     let mut is_failing = false;
     loop {
@@ -521,7 +545,10 @@ fn write_regularly(shared: &Weak<Shared>) {
             continue;
         }
         for _ in 0..PURGES_MAX {
-            match jobs.purge().inspect_err(|error| error!(%error, "failed to purge the rows of deleted jobs")) {
+            match jobs
+                .purge()
+                .inspect_err(|error| error!(%error, "failed to remove the task records of deleted jobs from disk"))
+            {
                 // There may be more to purge.
                 Ok(true) => std::thread::sleep(PURGE_PAUSE),
                 Ok(false) | Err(_) => break,
@@ -532,8 +559,10 @@ fn write_regularly(shared: &Weak<Shared>) {
         }
         let written = jobs.write_durably();
         match &written {
-            Err(error) if !is_failing => error!(%error, "failed to write retired jobs; keeping them in memory"),
-            Ok(()) if is_failing => info!("writing retired jobs again"),
+            Err(error) if !is_failing => {
+                error!(%error, "failed to write finished jobs to disk; keeping them in memory and retrying")
+            }
+            Ok(()) if is_failing => info!("finished jobs are being written to disk again"),
             _ => {}
         }
         is_failing = written.is_err();

@@ -1,5 +1,5 @@
-//! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
-//! number of index entries.
+//! Queries over the database of finished jobs and of task *rows*, the records of how each task ended. No query reads
+//! more than it returns, apart from a bounded number of index entries.
 
 mod classes;
 
@@ -27,14 +27,14 @@ use std::sync::Arc;
 /// A sequence of job ids, in ascending or descending order.
 pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
 
-/// A sequence of rows, which are read as it is consumed.
+/// A sequence of task results (rows), one for each task, which are read from disk as the iterator is consumed.
 pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
 
-/// A sequence of rows as they are stored, where one row may cover a range of tasks.
+/// A sequence of task results (rows) as they are stored, where one record may cover a range of tasks.
 type StoredRows = Entries<TaskRow>;
 
-/// A consistent view of the projection. It may be ahead of any given state. All methods block, and fail if the database
-/// is corrupt or cannot be read.
+/// A consistent view of the database of finished jobs and task results, including the changes that are only queued. It
+/// may be ahead of any given state. All methods block, and fail if the database is corrupt or cannot be read.
 pub struct Reader {
     pub(super) transaction: ReadTransaction,
     jobs: ReadOnlyTable<u64, &'static [u8]>,
@@ -59,7 +59,7 @@ impl Reader {
         Ok(Reader { recent: recent.into(), ..reader })
     }
 
-    /// Returns the record of a retired job, if there is one.
+    /// Returns the record of a finished job that has moved to this database, or `None` if there is none.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -70,7 +70,8 @@ impl Reader {
         }
     }
 
-    /// Returns the tally that was last [stored](super::RetiredJobs::store_tally) for a job, if it can be read.
+    /// Returns the cached summary of a job's task results that was last [stored](super::RetiredJobs::store_tally), or
+    /// `None` if there is none or it cannot be read.
     pub fn tally<T: serde::de::DeserializeOwned>(&self, job: JobId) -> Option<T> {
         let table = self.transaction.open_table(TALLIES).ok()?;
         let bytes = table.get(job.0).ok()??;
@@ -81,7 +82,8 @@ impl Reader {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
     }
 
-    /// Returns the records of a blob that tasks have uploaded, newest job first. Some of the jobs may have been deleted.
+    /// Returns the records that say which jobs' tasks have uploaded the blob `digest`, newest job first. Some of the
+    /// jobs may have been deleted.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -116,7 +118,7 @@ impl Reader {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
-    /// Calls `visit` with every intact record of a task's blob, in the order of their digests.
+    /// Calls `visit` with every undamaged record of a blob that belongs to a task, in the order of the blobs' digests.
     pub(super) fn visit_blobs(&self, mut visit: impl FnMut(TaskBlob) -> io::Result<()>) -> io::Result<()> {
         let mut skip = |error| {
             self.alarm.note(&error);
@@ -133,8 +135,8 @@ impl Reader {
         added.try_for_each(visit)
     }
 
-    /// Returns whether a job has task rows to read. The rows of a deleted job stay stored while other jobs refer to
-    /// them.
+    /// Returns whether a job has task results that may be read. A deleted job has none, although its results stay on
+    /// disk while other jobs reuse them.
     fn has_rows(&self, job: JobId) -> io::Result<bool> {
         if let Some(None) = self.recent.jobs.get(&job.0) {
             return Ok(false);
@@ -146,7 +148,8 @@ impl Reader {
         Ok(sources.get((job.0, job.0)).map_err(failure)?.is_some())
     }
 
-    /// Returns the row of a task, or `None` if the task has not finished. The job may be open, finished or retired.
+    /// Returns the record of how a task ended (its row), or `None` if the task has not finished. The job itself may be
+    /// active or finished.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -154,7 +157,8 @@ impl Reader {
         self.rows(job, task.into()..u64::from(task) + 1, false)?.next().transpose()
     }
 
-    /// Returns a job's rows for a range of tasks, ordered by task. `0..u64::MAX` scans them all.
+    /// Returns the results (rows) of the finished tasks in a range of a job's tasks, ordered by task. `0..u64::MAX`
+    /// scans them all.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -168,8 +172,9 @@ impl Reader {
         Ok(each_task(self.resolved(stored, tasks.clone(), task_number)?, tasks, task_number, descending))
     }
 
-    /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
-    /// a higher number than all of these, so `last + 1..u64::MAX` resumes after the row `last`.
+    /// Returns a job's task results (rows) in order of completion, for a range of positions in that order
+    /// ([`TaskRow::sequence`]). A result that is added later has a higher position than all of these, so `last +
+    /// 1..u64::MAX` resumes after position `last`.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -177,8 +182,8 @@ impl Reader {
         Ok(each_task(self.stored_rows(job, sequences.clone())?, sequences, |row| row.sequence, descending))
     }
 
-    /// Like [`Reader::rows_by_completion`], but a row may cover several tasks. The first row may start before the
-    /// range.
+    /// Like [`Reader::rows_by_completion`], but returns the records as they are stored, where one may cover several
+    /// tasks. The first record may start before the range.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -202,8 +207,9 @@ impl Reader {
         self.resolved(Box::new(rows.chain(Vec::from_iter(later))), sequences, |row| row.sequence)
     }
 
-    /// Expands each stored row that refers to reused results into the earlier job's rows. It reads only the rows whose
-    /// `key` (a task or sequence number) is in `wanted`.
+    /// Replaces each stored record that only refers to a range of reused results with those results, which it reads
+    /// from the earlier job. It reads only the results whose `key` (a task number or a position in the order of
+    /// completion) is in `wanted`.
     fn resolved(&self, stored: StoredRows, wanted: Range<u64>, key: fn(&TaskRow) -> u64) -> io::Result<StoredRows> {
         let table = Rc::new(self.transaction.open_table(ROWS).map_err(failure)?);
         let recent = self.recent.clone();
@@ -214,15 +220,16 @@ impl Reader {
                 |bound: u64| u64::from(origin.task) + bound.saturating_sub(key(&row)).min(row.batch.count());
             let originals =
                 covering(&table, &recent, origin.job, original_task(wanted.start)..original_task(wanted.end))?;
-            Ok(Box::new(
-                originals.map(move |original| row.resolve(original?).ok_or_else(|| corrupt("a reused row is missing"))),
-            ))
+            Ok(Box::new(originals.map(move |original| {
+                row.resolve(original?).ok_or_else(|| corrupt("the record of a reused task result is missing"))
+            })))
         };
         let rows = stored.flat_map(move |row| or_error(row.and_then(&resolve)));
         Ok(Box::new(rows.inspect(self.alarm.watcher())))
     }
 
-    /// Returns the addition that a task belongs to, or `None` if no such task has been added to the job.
+    /// Returns the record of the request that added `task` to an open job, or `None` if no such task has been added to
+    /// the job.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -255,7 +262,8 @@ impl Reader {
         Ok(Box::new(overlay(0..u64::from(AttemptNumber::MAX) + 1, changed, stored).inspect(self.alarm.watcher())))
     }
 
-    /// Returns the latest of a task's ended attempts that `is_wanted`. The attempt that finished it has a row instead.
+    /// Returns the latest of a task's ended attempts that `is_wanted` accepts. The attempt that finished the task is
+    /// usually not among them, because it is stored as the task's result instead.
     pub fn last_attempt(
         &self,
         job: JobId,
@@ -271,7 +279,8 @@ impl Reader {
         Ok(None)
     }
 
-    /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.
+    /// Converts a time into a bound on job IDs: the jobs in this database with at least the returned ID were created at
+    /// or after `time`, and those with a lower ID before it.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -342,8 +351,8 @@ impl Reader {
     }
 }
 
-/// Returns the job's greatest key that is at most `number`. A row can cover a range of tasks, so a scan for `number`
-/// has to start there.
+/// Returns the greatest key `(job, n)` with `n <= number` in the table or in `recent`, or `(job, number)` if there is
+/// none. One stored record can cover a range of tasks, so a scan for `number` has to start at that key.
 fn floor<V: redb::Value, R>(
     table: &ReadOnlyTable<(u64, u64), V>,
     recent: &BTreeMap<(u64, u64), R>,
@@ -356,7 +365,8 @@ fn floor<V: redb::Value, R>(
     Ok(last_stored.map(|(key, _)| key.value()).max(last_recent).unwrap_or((job, number)))
 }
 
-/// Turns stored rows into one for each task whose `key` is `wanted`.
+/// Splits stored task results, each of which may cover a range of tasks, into one per task. Keeps those whose `key` is
+/// in `wanted`.
 fn each_task(
     stored: impl DoubleEndedIterator<Item = io::Result<TaskRow>> + 'static,
     wanted: Range<u64>,
@@ -376,7 +386,7 @@ fn each_task(
     if descending { Box::new(rows.rev()) } else { Box::new(rows) }
 }
 
-/// Returns a job's stored rows for a range of tasks. The first may precede the range.
+/// Returns the stored results that cover a range of a job's tasks. The first may begin before the range.
 fn covering(
     table: &Rc<ReadOnlyTable<(u64, u64), &'static [u8]>>,
     recent: &Recent,

@@ -1,4 +1,5 @@
-//! The changes that are queued but not in the database yet, indexed so that a reader can lay them over its tables.
+//! The changes that are queued but not yet in the database of finished jobs, indexed so that a reader can combine them
+//! with the tables on disk.
 
 use super::tables::{BlobKey, blob_key};
 use forge_event::{JobId, ShardIndex};
@@ -59,12 +60,13 @@ impl Recent {
             RetiredChange::RemoveBlob(job, digest, upload) => {
                 self.blobs.insert((digest.0, job.0, upload.0), None);
             }
-            // Sources only decide what is purged.
+            // The link from a job to the job whose results it reuses only decides what is purged, so readers ignore it.
             RetiredChange::AddSource { .. } => {}
         }
     }
 
-    /// Lays the changed jobs over a range of an index by job ID. `entry_of` returns a job's entry, if it has one.
+    /// Reads a range of an index that is ordered by job ID, with the queued changes applied. `stored` reads the index
+    /// on disk, and `entry_of` returns a changed job's entry in that index, or `None` if it has none.
     pub fn over_index<T: 'static>(
         &self,
         ids: Range<u64>,
@@ -76,8 +78,9 @@ impl Recent {
     }
 }
 
-/// Returns the records in a range of `keys`. Those that have `changed`, in ascending order from the start of the range,
-/// take the place of the `stored` ones.
+/// Returns the records in a range of `keys`, with pending changes applied. `stored` reads a range from disk. `changed`
+/// lists the changes in ascending order of their keys, from the start of the range: each replaces the stored record, or
+/// removes it if it is `None`.
 pub fn overlay<T: 'static>(
     keys: Range<u64>,
     changed: impl Iterator<Item = (u64, Option<T>)>,

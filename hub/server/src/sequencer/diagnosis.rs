@@ -1,4 +1,5 @@
-//! Finds a minimal set of jobs to fail, requests to reject and steps to suspend that avoids a panic in the rules. Pure.
+//! After the rules (the code that applies events and derives decisions) have panicked, finds a minimal way to avoid the
+//! panic: jobs to fail, requests to reject and decision steps to suspend. Does no I/O.
 //!
 //! The rules are deterministic and the state is cheap to copy, so this is done by experiment: grow the set until a
 //! trial run passes, then remove whatever turns out not to be needed.
@@ -6,17 +7,18 @@
 use forge_event::{JobId, RulesFaulted, Step};
 use std::collections::BTreeSet;
 
-/// If more requests than this trigger the bug, the untried ones are rejected too. This bounds the number of trials.
+/// Maximum number of requests that are identified one by one as triggering a panic in the state machine. If more
+/// requests do, all the untried ones are rejected too. This bounds the number of trial runs.
 const CULPRITS_MAX: usize = 16;
 
-/// The measures that keep a bug in the rules from being triggered again.
+/// The measures that keep a bug in the state machine from causing another panic.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Containment {
     /// The jobs to fail.
     pub jobs: Vec<JobId>,
-    /// The decision steps to suspend.
+    /// The steps of the state machine's decision making to suspend, such as its timers.
     pub steps: Vec<Step>,
-    /// The positions of the requests to reject.
+    /// The requests to reject, by their position among those that were waiting when the panic happened.
     pub requests: BTreeSet<usize>,
 }
 
@@ -25,14 +27,15 @@ pub struct Containment {
 pub struct Suspects {
     /// The unfinished job that the rules worked on last.
     pub job: Option<JobId>,
-    /// The position of the request, or `None` if the panic needed no request.
+    /// The request's position among those that were waiting, or `None` if the panic happened without any request.
     pub request: Option<usize>,
 }
 
 /// Returns the jobs to fail, requests to reject and steps to suspend with which `trial` no longer panics, or `None` if
 /// no such combination is found.
 ///
-/// `trial` derives a batch that records the containment, and then one batch for each request that is not rejected.
+/// `trial` tests a combination on a copy of the state: it derives a batch that records those measures, and then one
+/// batch for each request that is not rejected.
 pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(), Suspects>) -> Option<Containment> {
     // The second search fails no jobs, in case failing a job is what triggers the bug.
     let mut containment =
@@ -57,8 +60,9 @@ pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(),
     Some(containment)
 }
 
-/// Grows a containment until `trial` passes: fails the suspected job, or else rejects the request, or else suspends
-/// every step that can wait.
+/// Adds measures against a panic one at a time, until `trial` passes. Each round fails the suspected job, or else
+/// rejects the suspected request, or else suspends all decision steps that can be suspended. Returns `None` if that is
+/// not enough.
 fn escalate(
     request_count: usize,
     jobs_max: usize,
@@ -74,7 +78,8 @@ fn escalate(
             let end = if requests.len() < CULPRITS_MAX { request + 1 } else { request_count };
             requests.extend(request..end);
         } else if steps.is_empty() {
-            // Suspending any step also suspends the timers, so they have to be the last to be tried without.
+            // Suspending any step also suspends the timers, so put them last: `diagnose` tries to drop the steps in
+            // this order.
             steps.extend(Step::ALL.into_iter().filter(|step| *step != Step::Timers).chain([Step::Timers]));
         } else {
             return None;

@@ -3,8 +3,8 @@
 use forge_event::{AgentId, Epoch, LeaseId, ResultReceived, ResultRun, Runs};
 use forge_projections::Delivery;
 
-/// Converts an agent's results, which must be sorted by job, attempt and shard, into events. Positions continue from
-/// `position`.
+/// Converts an agent's results, which must be sorted by job, attempt and shard, into events. Each agent's results are
+/// numbered consecutively, and these get the numbers from `position + 1` on.
 ///
 /// Consecutive results with the same job, attempt and checks share one event.
 pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[Delivery]) -> Vec<ResultReceived> {

@@ -1,4 +1,5 @@
-//! Runs the sequencer's state machine, and replaces it when the rules panic. Pure.
+//! Runs the sequencer's state machine, and replaces it when the rules (the code that applies events and derives
+//! decisions) panic. Does no I/O.
 //!
 //! A panic leaves the speculative state half changed. The guard waits for the batches in flight, has the bug
 //! [diagnosed](super::diagnosis) on copies of the committed state, records the outcome as `rules.faulted`, and submits
@@ -12,8 +13,8 @@ use forge_projections::{Adapters, Command, CommandError, World};
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// After this many panics, a request gets a batch of its own, because the bug may need two requests in one batch. After
-/// one more, it is rejected.
+/// How many panics of the state machine a request may be involved in. After this many, the request gets a batch of its
+/// own, because the bug may need two requests in one batch. After one more, it is rejected.
 const PANICS_MAX: u8 = 2;
 /// Maximum number of requests without a response. The size of a batch does not bound them, because rejected and
 /// repeated requests wait for its commit without adding anything to it.
@@ -23,7 +24,7 @@ const PENDING_MAX: usize = 8192;
 struct Pending<T> {
     command: Command,
     token: T,
-    /// How many batches with this request were discarded.
+    /// How many batches that contained this request were discarded because of a panic.
     panic_count: u8,
 }
 
@@ -76,12 +77,13 @@ impl<T> Guard<T> {
         catch(|| call(&mut self.machine, self.adapters)).map_err(|message| self.panic = Some(message)).ok()
     }
 
-    /// Returns whether an append has failed. The guard must then be [abandoned](Guard::abandon).
+    /// Returns whether appending a batch to the log has failed. The guard must then be [abandoned](Guard::abandon).
     pub fn is_broken(&self) -> bool {
         self.machine.is_broken()
     }
 
-    /// Returns the message of a panic once it is time to [recover](Guard::recover) from it.
+    /// Returns the message of the state machine's panic once no batch is in flight, which is the time to
+    /// [recover](Guard::recover). Returns `None` before that, or if there was no panic.
     pub fn due_panic(&self) -> Option<String> {
         if self.machine.in_flight() == 0 { self.panic.clone() } else { None }
     }
@@ -91,7 +93,8 @@ impl<T> Guard<T> {
         self.panic.is_none() && self.replays.is_empty() && self.submitted.len() < PENDING_MAX && self.machine.has_room()
     }
 
-    /// Returns the speculative state if the next command would begin a new batch.
+    /// Returns the state with all uncommitted batches applied, if the next command would begin a new batch. Returns
+    /// `None` while a batch is open, or after a panic.
     pub fn between_batches(&self) -> Option<&World> {
         if self.panic.is_none() && !self.machine.is_open() { Some(self.machine.head()) } else { None }
     }
@@ -127,7 +130,8 @@ impl<T> Guard<T> {
         }
     }
 
-    /// Submits one batch of discarded requests if nothing is in flight, and returns whether there were any.
+    /// Resubmits up to one batch of the requests that a panic has discarded, if no batch is in flight. Returns whether
+    /// it resubmitted any.
     fn replay(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> bool {
         let count_before = self.replays.len();
         while self.panic.is_none()
@@ -145,7 +149,8 @@ impl<T> Guard<T> {
         self.replays.len() < count_before
     }
 
-    /// Replaces the machine after a panic, and returns the containment with the frame of the batch that records it.
+    /// Recovers from a panic with a new state machine. Returns the measures that avoid the bug (jobs to fail, requests
+    /// to reject, steps to suspend), and the encoded batch that records them, which the caller must append.
     ///
     /// Returns `None` if nothing avoids the bug. The guard must then be [abandoned](Guard::abandon).
     pub fn recover(
@@ -222,7 +227,7 @@ impl<T> Guard<T> {
     }
 }
 
-/// Everything that is needed to repeat a discarded batch.
+/// Everything that is needed to repeat a batch that was discarded after a panic, in order to find the cause.
 struct Incident<'a> {
     committed: World,
     adapters: &'a dyn Adapters,
@@ -237,7 +242,8 @@ struct Incident<'a> {
 }
 
 impl Incident<'_> {
-    /// Derives the batch that records a containment, and returns its frame.
+    /// Derives the batch that records the measures against a panic as `rules.faulted`, and returns it encoded for the
+    /// log.
     fn record(&self, machine: &mut BatchBuilder<Option<u64>>, containment: &Containment) -> Option<Vec<u8>> {
         if let Some((key, command)) = self.term_start {
             machine.submit(command.clone(), Some(key), self.now, || self.salt, self.adapters);
@@ -252,7 +258,8 @@ impl Incident<'_> {
         machine.close_batch(self.now, || self.salt, self.adapters)
     }
 
-    /// Tries a containment on a copy of the state, with a separate batch for each request.
+    /// Tests on a copy of the state whether these measures avoid the panic, with a separate batch for each request. If
+    /// not, returns the job and the request that were being handled.
     fn trial(&self, containment: &Containment) -> Result<(), Suspects> {
         let mut machine = BatchBuilder::new(self.committed.clone());
         let kept = (0..self.requests.len()).filter(|position| !containment.requests.contains(position));

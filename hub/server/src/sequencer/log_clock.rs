@@ -1,5 +1,5 @@
-//! The date and the elapsed time that a leader writes into its batches, and when a batch is needed just to record them.
-//! Pure.
+//! Keeps the two clocks that a leader writes into each batch, the date and the elapsed time, and decides when a batch
+//! is needed just to record them. Does no I/O.
 
 use crate::clock::SKEW_MAX;
 use forge_event::{Clocks, DurationMs, Elapsed, Timestamp};
@@ -10,8 +10,9 @@ use tokio::time::Instant;
 pub const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader has stalled if it could not read the clocks, or commit a batch, for this long.
 pub const STALL_MIN: Duration = Duration::from_secs(3);
-/// Between two leaders, only the date shows how much time has passed. A gap of up to this is taken for an election or a
-/// restart, and counts as elapsed. A longer one is a jump of the date, which has to be confirmed.
+/// The longest gap between two leaders that counts as elapsed time. Only the date shows how long such a gap was. A
+/// short one is assumed to be an election or a restart. A longer one is treated as a jump of the date, which is not
+/// trusted for deleting expired data until some time has passed.
 const GAP_MAX: DurationMs = DurationMs(300_000);
 /// Bounds of the time between two batches while timers are running. The interval starts at the minimum after an outage
 /// and then doubles, so that the log records at least half of a leader's working time, however soon that leader fails.
@@ -26,7 +27,8 @@ pub enum Notice {
     TimeChanged,
 }
 
-/// The clocks of one leader's term. The date advances with the elapsed time, except for jumps, which `read` reports.
+/// The date and the elapsed time that a leader writes into its batches during one term. The date advances with the
+/// elapsed time, unless the system clock jumps, which `read` reports.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     /// The start of the term, on this process's monotonic clock and in the log's elapsed time.
@@ -34,7 +36,8 @@ pub struct LogClock {
     now: Clocks,
     read_at: Instant,
     has_stalled: bool,
-    /// When the last outage ended, and when the last batch was written.
+    /// The elapsed time at which this leader started or last resumed after a stall. `written` is the elapsed time of
+    /// its last batch.
     working_since: Elapsed,
     written: Elapsed,
 }
@@ -62,7 +65,8 @@ impl LogClock {
         self.now
     }
 
-    /// Reads the clocks for a new batch. If this returns a notice, the caller must record it as the batch's first fact.
+    /// Reads the clocks for a new batch. Returns a `Notice` if the leader has stalled or the time has to be logged,
+    /// which the caller must then record as the batch's first fact.
     pub fn read(&mut self, instant: Instant, wall: Timestamp, has_timers: impl FnOnce() -> bool) -> Option<Notice> {
         self.keep_awake(instant);
         let (started, elapsed_at_start) = self.origin;

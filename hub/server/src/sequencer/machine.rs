@@ -1,4 +1,4 @@
-//! The sequencer's state machine, which collects commands into event batches. Pure.
+//! The sequencer's state machine, which collects commands into event batches. Does no I/O.
 //!
 //! Each fact is validated against `head`, a speculative copy of the state, and applied to it immediately. Decisions are
 //! then derived on `head` as well, so an invalid batch never reaches the log. If the rules panic, the
@@ -22,9 +22,9 @@ use std::collections::{BTreeMap, VecDeque};
 const BATCH_BYTES_TARGET: usize = 60 * 1024;
 /// Maximum number of appended batches awaiting commit.
 const IN_FLIGHT_MAX: usize = 4;
-/// Overhead of one result in a batch: its event, outcome and payment.
+/// Estimated bytes that one result adds to a batch, apart from its inline data: its event, its outcome and its payment.
 const DELIVERY_BYTES: usize = 96;
-/// Back-off after `decide` finds nothing to do.
+/// How long to wait before deriving decisions again, after an attempt to derive them has produced none.
 const DECIDE_PAUSE: DurationMs = DurationMs(5);
 
 /// A request waiting for its batch to commit.
@@ -40,7 +40,7 @@ struct DeliveryRequest<T> {
     token: T,
     agent: AgentId,
     epoch: Epoch,
-    /// See [`Command::Deliver`].
+    /// None of these results is among the agent's first `after` recorded results. See [`Command::Deliver`].
     after: u64,
     deliveries: Vec<Delivery>,
 }
@@ -49,9 +49,9 @@ struct DeliveryRequest<T> {
 #[derive(Debug)]
 struct NumberedDeliveries<T> {
     agent: AgentId,
-    /// Position of the agent's last result before these.
+    /// The sequence number of the agent's last result before these. Each agent's results are numbered consecutively.
     position: u64,
-    /// Results not yet in the log, in position order.
+    /// The results that were not in the log before, in the order in which they are numbered.
     fresh: Vec<(LeaseId, Digest)>,
     requests: Vec<(T, Vec<(LeaseId, Digest)>)>,
 }
@@ -77,7 +77,7 @@ pub struct BatchBuilder<T> {
     /// Requests in each appended batch, oldest batch first.
     in_flight: VecDeque<Vec<Waiter<T>>>,
     responses: Vec<(T, CommandResult)>,
-    /// `decide` need not be called before this time.
+    /// Decisions need not be derived again before this time, unless a command arrives.
     decide_after: Elapsed,
     /// Set when `head` can no longer be trusted, because an append failed.
     broken: bool,
@@ -97,12 +97,12 @@ impl<T> BatchBuilder<T> {
         }
     }
 
-    /// Returns the speculative state.
+    /// Returns the speculative state, which includes the events that have not been committed yet.
     pub fn head(&self) -> &World {
         &self.head
     }
 
-    /// Returns the job that the rules worked on last, which is the suspect after a panic.
+    /// Returns the job that the state machine worked on last. After a panic, it is the first suspect.
     pub fn current_job(&self) -> Option<JobId> {
         self.agenda.current_job(&self.head)
     }
@@ -117,7 +117,8 @@ impl<T> BatchBuilder<T> {
         self.broken
     }
 
-    /// Returns whether the barrier of an upgrade has been admitted. No command or batch may follow it.
+    /// Returns whether the event that pauses writes for an upgrade has been accepted. No command or batch may follow
+    /// it.
     fn is_at_barrier(&self) -> bool {
         self.head.cluster.versions().barrier().is_some()
     }
@@ -145,7 +146,8 @@ impl<T> BatchBuilder<T> {
         self.head.next_decision_time(&self.agenda).map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
     }
 
-    /// Submits a command. Its response waits until the state that it is based on has been committed.
+    /// Validates a command and adds it to the open batch. The response is held back until the state that it is based on
+    /// has been committed, and is then returned by `take_responses` with `token`.
     pub fn submit(
         &mut self,
         command: Command,
@@ -247,8 +249,8 @@ impl<T> BatchBuilder<T> {
         Ok(index)
     }
 
-    /// Applies the plan of a job that has just been submitted. If a part is rejected, the planner takes over from
-    /// there.
+    /// Applies the plan that was computed while a job was being submitted, so that the job need not wait for the
+    /// planner. If a part of the plan is rejected, the planner takes over from there.
     fn apply_early_plan(&mut self, job: JobId, plan: EarlyPlan, adapters: &dyn Adapters) {
         for fact in plan.into_facts(job) {
             if self.apply_fact(fact, self.at(), adapters).is_err() {
@@ -360,7 +362,8 @@ impl<T> BatchBuilder<T> {
         Some(frame)
     }
 
-    /// Assigns positions to the open batch's results, agent by agent, and adds them as facts.
+    /// Turns the results that agents have delivered for the open batch into facts, agent by agent, and gives each
+    /// result the next sequence number of its agent.
     fn apply_deliveries(&mut self, adapters: &dyn Adapters) {
         let at = self.at();
         let mut by_agent: BTreeMap<(AgentId, Epoch), Vec<DeliveryRequest<T>>> = BTreeMap::new();
@@ -409,19 +412,22 @@ impl<T> BatchBuilder<T> {
         }
     }
 
-    /// Returns whether any of a request's results may have been recorded and signed since the request was sent.
+    /// Returns whether any of the results in a request may already have been recorded, and signed by the agent, since
+    /// the request was sent. The state forgets signed results, so such a duplicate cannot be recognised.
     fn may_be_signed(&self, request: &DeliveryRequest<T>) -> bool {
         let has_ended = |delivery: &Delivery| !self.head.scheduler.leases().holds(request.agent, delivery.lease);
         self.head.aggregation.chains()[request.agent].signed > request.after && request.deliveries.iter().any(has_ended)
     }
 
-    /// Returns whether the result is already in the log. It cannot be while its lease is live.
+    /// Returns whether an agent's result is already in the log. That is impossible while the agent still holds the
+    /// lease.
     fn is_recorded(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> bool {
         let held = self.head.scheduler.leases().holds(agent, lease);
         !held && self.position_of(agent, lease, digest).is_some()
     }
 
-    /// Returns a result's position in the agent's chain, if it has been recorded and not signed yet.
+    /// Returns a result's sequence number among the agent's results, or `None` unless it has been recorded and the
+    /// agent has not signed it yet.
     fn position_of(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> Option<u64> {
         self.head.aggregation.chains()[agent]
             .unsigned()
@@ -494,7 +500,7 @@ fn fact_of(head: &World, command: Command) -> Result<Fact, Rejection> {
             // A host that restarts while it joins asks twice, with two keys. Both requests may have found the address
             // free, and one of the two members would never run.
             if let Some((other, _)) = head.cluster.members().find(|(_, node)| node.addresses.peers == addresses.peers) {
-                let reason = format!("{other} has the address {}", addresses.peers);
+                let reason = format!("{other} already has the address {}", addresses.peers);
                 return Err(Rejection::InvalidTransition { asked: "admit the node".into(), reason });
             }
             let node = head.cluster.next_node();

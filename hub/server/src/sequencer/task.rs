@@ -30,7 +30,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(160);
 
-/// How long a leader waits before it tries again after a bug that it could not contain.
+/// How long a leader rejects all writes after a panic in the state machine that it found no way to avoid, before it
+/// tries again.
 const HALT_PAUSE: Duration = Duration::from_secs(5);
 
 /// The inputs of [`run`].
@@ -50,7 +51,8 @@ pub struct Sequencer {
 /// In-flight appends, oldest first. Each resolves to its outcome and latency.
 type Appends = FuturesOrdered<BoxFuture<'static, (Appended, Duration)>>;
 
-/// Shorter stalls are not logged, because every leadership transfer can cause one.
+/// The shortest period without a committed batch that is logged. Shorter ones are not, because every leadership
+/// transfer can cause one.
 const STALL_LOGGED_MIN: Duration = Duration::from_secs(1);
 
 /// A period during which no batch commits. Its start and end are each logged once.
@@ -67,15 +69,16 @@ impl Stall {
         self.batches += 1;
         if self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_LOGGED_MIN && !self.is_logged {
             self.is_logged = true;
-            warn!(?why, "leader cannot commit batches");
+            warn!(?why, "leader cannot commit batches of events, so writes are failing");
         }
     }
 
-    /// Ends the stall, and logs that if its start was logged.
+    /// Records that a batch has been committed, which ends any period without commits. Logs that if the period's start
+    /// was logged.
     fn committed(&mut self) {
         if let Stall { since: Some(since), batches, is_logged: true } = std::mem::take(self) {
             let seconds = since.elapsed().as_secs_f32();
-            info!(seconds, batches, "leader is committing batches again");
+            info!(seconds, batches, "leader is committing batches again, so writes have resumed");
         }
     }
 }
@@ -178,7 +181,14 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
             let jobs = Vec::from_iter(containment.jobs.iter().map(ToString::to_string)).join(",");
             let steps = Vec::from_iter(containment.steps.iter().map(|step| step.name())).join(",");
             let rejected = containment.requests.len();
-            error!(panic, jobs, steps, rejected, "contained a bug in the rules; please report it");
+            error!(
+                panic,
+                jobs,
+                steps,
+                rejected,
+                "contained a bug in the rules of the hub's state machine by failing jobs, rejecting requests or \
+                 suspending steps; please report it"
+            );
             append(sequencer, &mut appends, term, frame);
         }
         send_responses(sequencer, machine.take_responses());
@@ -218,12 +228,16 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         machine.not_committed(CommandError::Unknown);
     }
     send_responses(sequencer, machine.abandon(&CommandError::NoLeader));
-    debug!(node = %sequencer.node, term, "stopped sequencing");
+    debug!(node = %sequencer.node, term, "stopped accepting commands as the leader");
 }
 
-/// Rejects all commands for [`HALT_PAUSE`], because no batch can be derived. The caller then tries again.
+/// Rejects all commands for [`HALT_PAUSE`], because the state machine panics and nothing avoids that. The caller then
+/// tries again.
 async fn halt(sequencer: &mut Sequencer, machine: Guard<ReplyTo>, panic: &str) {
-    error!(panic, "cannot contain a bug in the rules; rejecting all writes");
+    error!(
+        panic,
+        "cannot contain a bug in the rules of the hub's state machine, which keeps panicking; rejecting all writes"
+    );
     sequencer.halt.set(true);
     send_responses(sequencer, machine.abandon(&CommandError::Internal));
     let until = Instant::now() + HALT_PAUSE;
@@ -247,26 +261,26 @@ fn read_clocks(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &mut L
     let before = time.now();
     match time.read(Instant::now(), sequencer.clock.now(), || head.has_running_timers()) {
         Some(Notice::Stalled) => {
-            info!("leader has resumed after a stall, which counts against no lease");
+            info!("leader has resumed after a stall; the lost time does not count against agents' leases");
             record(sequencer, machine, time, LeaderResumed { node }.into());
         }
         Some(Notice::TimeChanged) => record(sequencer, machine, time, ClockRead { node }.into()),
         None => {}
     }
     if time.now().offset_ms() != before.offset_ms() {
-        warn!(from = %before.at, to = %time.now().at, "the date has jumped");
+        warn!(from = %before.at, to = %time.now().at, "the date has jumped on the leader's system clock");
     }
     time.now()
 }
 
-/// Submits a fact of the sequencer's own.
+/// Submits a fact that the sequencer itself reports, such as the start of a term, and ignores the response.
 fn record(sequencer: &Sequencer, machine: &mut Guard<ReplyTo>, time: &LogClock, fact: Fact) {
     let (response, _) = oneshot::channel();
     machine.submit(Command::Fact(fact), ReplyTo::Channel(response), time.now(), || sequencer.clock.random());
 }
 
-/// Rejects a command while the disk is full. If it frees space or revokes access, reserved disk space is released so
-/// that its retry can succeed.
+/// Rejects a command while the disk is full. If the command would free space or revoke access, the node first releases
+/// the disk space that it keeps in reserve, so that a retry of the command can succeed.
 fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Request) {
     use Event::*;
     if let Command::Fact(Fact { event, .. }) = &command

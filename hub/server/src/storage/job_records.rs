@@ -1,4 +1,5 @@
-//! Replaces a damaged `jobs.redb` with a copy from a peer or else with a replay of the log.
+//! Replaces a damaged `jobs.redb`, the database of finished jobs, with a copy from a peer. If no peer can send one,
+//! rebuilds the database by replaying the log.
 
 use crate::blocking::{block_on, spawn_blocking};
 use crate::handle::Hub;
@@ -14,7 +15,8 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-/// The first frame of a blob link that asks for a dump. It is not a valid request for a blob.
+/// The first frame that a node sends on a blob link to ask a peer for a dump of its `jobs.redb`. It cannot be mistaken
+/// for a request for a blob.
 pub(super) const DUMP_REQUEST: &[u8] = b"jobs";
 const FRAME_BYTES: usize = 256 << 10;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +43,7 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
             }
         }
         if let Condition::Damaged(damage) = retired.condition() {
-            warn!(damage, "repairing {FILE}");
+            warn!(damage, "repairing {FILE}, the database of finished jobs, which is damaged");
             if !copy_from_peer(retired, &**hub.log(), &*transport).await
                 && let Err(error) = replay(&hub).await
             {
@@ -53,7 +55,8 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
     }
 }
 
-/// Checks every record, waits for any repair, and returns the damage that remains. Blocks.
+/// Checks every record in `jobs.redb`, and waits for the repair if one is damaged. Returns a description of the damage
+/// that remains, or `None` if there is none. Blocks.
 pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
     // Only damage matters here. Any other error will recur in the backup itself, which reports it.
     if retired.export_intact(&mut io::sink()).is_ok() {
@@ -84,7 +87,8 @@ async fn replay(hub: &Hub) -> io::Result<()> {
     spawn_blocking(move || retired.replace(&new)).await?
 }
 
-/// Replaces the database with that of the first peer that has an intact one. Returns whether there was one.
+/// Replaces this node's `jobs.redb` with a copy from the first peer that has an intact one. Returns `false` if no peer
+/// could send a copy.
 pub async fn copy_from_peer(retired: &RetiredJobs, log: &dyn Log, transport: &dyn Transport) -> bool {
     let status = log.status();
     let peers: Vec<NodeId> =
@@ -113,7 +117,7 @@ async fn copy_from(retired: RetiredJobs, peer: NodeId, transport: &dyn Transport
     .await?
 }
 
-/// Answers a [`DUMP_REQUEST`].
+/// Answers a peer's [`DUMP_REQUEST`] by sending it a dump of this node's `jobs.redb`.
 pub(super) async fn send_dump(hub: &Hub, link: Link) -> io::Result<()> {
     // A failed barrier is ignored: this node is usually up to date even without a leader, and the peer checks the dump.
     let _ = hub.barrier().await;

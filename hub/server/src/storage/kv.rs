@@ -1,4 +1,5 @@
-//! The node-local key-value store (redb), which indexes log segments and has the scrubber's progress.
+//! The node-local key-value store (redb). It holds an index of the log's archived segments, and the progress of the
+//! scrubber, which checks stored data for damage.
 //!
 //! It is only a cache: if it is missing or unreadable, it is replaced with an empty one and rebuilt. All methods block.
 
@@ -16,7 +17,8 @@ pub const FILE: &str = "kv.redb";
 const PAGE_CACHE_BYTES: usize = 1 << 20;
 /// The fields of [`ScrubProgress`], in its only entry.
 const SCRUB: TableDefinition<(), (u64, bool, u64, [u8; 32])> = TableDefinition::new("scrub");
-/// Pairs of a segment and a key that it mentions. A segment is identified by its first event.
+/// The index of the log's archive: one entry for each segment and each search key that the segment's events mention. A
+/// segment is identified by the index of its first event.
 const KEYS: TableDefinition<(u64, &str), ()> = TableDefinition::new("keys");
 /// Maps the first event of each fully indexed segment to its digest.
 const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments");
@@ -45,7 +47,7 @@ impl Kv {
         if path.exists() {
             match Kv::open_or_create(path) {
                 Ok(kv) => return Ok(kv),
-                Err(error) => warn!(%error, "local database is unreadable; recreating it"),
+                Err(error) => warn!(%error, "local database is unreadable; recreating it (kv.redb is only a cache)"),
             }
             fs::remove_file(path)?;
         }
@@ -98,7 +100,7 @@ impl Kv {
         })
     }
 
-    /// Stores the keys that a segment mentions, with a single fsync.
+    /// Adds an archived log segment to the index, with the search keys that its events mention. Uses a single fsync.
     ///
     /// # Errors
     /// Fails on I/O errors.
@@ -138,7 +140,8 @@ impl Kv {
         is_indexed(&view, segment)
     }
 
-    /// Returns whether a segment may mention at least one key from each group. Always `true` for unindexed segments.
+    /// Returns whether an archived log segment may mention at least one search key from each of the `groups`. If not, a
+    /// search can skip the segment. Always `true` for a segment that has not been indexed.
     ///
     /// # Errors
     /// Fails on I/O errors.

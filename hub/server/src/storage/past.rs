@@ -29,7 +29,8 @@ const REPLAYS_MAX: usize = 2;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of events between checkpoints, or about 50 ms of replay.
 const CHECKPOINT_EVENTS: u64 = if cfg!(test) { 8 } else { 8_192 };
-/// A replay that completes events continues to the next one if that is at most this many events away.
+/// When `PastStates::complete` has replayed the log up to one event, it continues the same replay to the next requested
+/// event if that is at most this many events away.
 const NEAR_EVENTS: u64 = 256;
 const CHECKPOINTS_MAX: usize = 256;
 /// Estimated memory that a cached state does not share with the one before it, apart from its accumulators. Measured
@@ -49,12 +50,12 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 #[cfg(target_os = "linux")]
 const NICE: i32 = 5;
 
-/// What [`PastStates::complete`] adds to events.
+/// Which of the details that the log does not store [`PastStates::complete`] adds to exported events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Completion {
-    /// The ledger entries of `credit.voided`, which is the only type that needs a replay for its `data`.
+    /// Only the ledger entries of `credit.voided` events. No other event type needs a replay to fill in its `data`.
     Data,
-    /// Also the causes, the sequence number and the hashes of every event.
+    /// The ledger entries, and also the causes, the sequence number and the hashes of every event.
     Everything,
 }
 
@@ -88,13 +89,13 @@ impl Moment {
 /// The state at the requested point is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum PastError {
-    #[error("the log ends at event {last}")]
+    #[error("the requested point has not been reached yet: the log ends at event {last}")]
     NotReached { last: EventIndex },
-    #[error("the log starts at {first}")]
+    #[error("the requested time is too early: the log starts at {first}")]
     BeforeStart { first: Timestamp },
     #[error("this node has not finished replaying the log up to that point; try again")]
     Busy,
-    #[error("the replay failed with an internal error")]
+    #[error("cannot rebuild the past state from the log: the replay failed with an internal error")]
     Failed,
     #[error(transparent)]
     Unreadable(#[from] ReadError),
@@ -117,7 +118,8 @@ struct Cached {
     origin: Origin,
 }
 
-/// The snapshot that a state was replayed from, whose memory all such states share. All zeros if there is none.
+/// Identifies the snapshot that a cached state was replayed from. All states replayed from one snapshot share its
+/// memory, so it is counted only once. Both fields are 0 for a replay from the start of the log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 struct Origin {
     events: u64,
@@ -218,7 +220,8 @@ impl PastStates {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the state at `moment`. If that needs a replay of the log, it waits in the fair queue of `project`.
+    /// Returns the state at `moment`. If that needs a replay of the log, the replay waits in a queue that is shared
+    /// fairly between projects, and counts against `project`.
     ///
     /// # Errors
     /// [`PastError`]. After `Busy`, retrying the same query is faster.
@@ -285,7 +288,8 @@ impl PastStates {
         Ok((self.state_at(project, user, before).await?, read))
     }
 
-    /// Adds what the log does not store to rendered events, by replaying their batches.
+    /// Fills in the details of exported events that the log does not store, by replaying their batches. `completion`
+    /// says which details are needed.
     ///
     /// # Errors
     /// As for [`PastStates::state_at`].
@@ -306,7 +310,8 @@ impl PastStates {
             let (before, _) = self.batch_with(project, user, first).await?;
             let mut world = Arc::unwrap_or_clone(before);
             let mut batches = self.hub.log().read(first);
-            // Go on for as long as the next event is near. Otherwise, another state may be a better start.
+            // Continue this replay for as long as the next incomplete event is near. Otherwise, another cached state
+            // may be a better starting point.
             let mut next = Some(first);
             while let Some(index) = next {
                 let read = batches.next().await.ok_or(ReadError::Incomplete { from: index })??;
@@ -326,7 +331,8 @@ impl PastStates {
         Ok(())
     }
 
-    /// Drops the states before event `pruned`, from which nothing can be replayed any more.
+    /// Drops the cached states before event `pruned`. The events up to there have been deleted, so no replay can start
+    /// from those states.
     pub fn forget_before(&self, pruned: EventIndex) {
         let mut cache = self.cache();
         cache.checkpoints.retain(|events, _| *events >= pruned.0);
@@ -366,8 +372,9 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
 
     let needs_snapshot = cached_start.is_none() && horizon_index.0 > 0;
     let cached_upto = cached_start.as_ref().map_or(0, |cached| cached.world.head.events);
-    // Only snapshots after this event are considered. If one is needed, that includes the one at the horizon.
-    // Otherwise, a snapshot is worth loading only if it is well ahead of the cached state.
+    // Only snapshots after this event are considered. If the replay cannot start without a snapshot, that includes the
+    // one at the horizon, the point up to which the log has been pruned. Otherwise, a snapshot is worth loading only if
+    // it is well ahead of the cached state.
     let after = EventIndex(if needs_snapshot { horizon_index.0 - 1 } else { cached_upto + SNAPSHOT_EVENTS });
     let upto = match moment {
         Moment::Event(index) => index,

@@ -1,8 +1,8 @@
-//! Carries out `log.pruned` on this node.
+//! Deletes old events from this node's archive of the log, as a `log.pruned` fact orders.
 //!
-//! The fact names only the point. Each node replays the state at that point, which takes the place of the events before
-//! it, and deletes nothing until that state is durable. A node that cannot replay gets the state from a peer instead,
-//! when the log repairs or completes its archive.
+//! The fact names only the last event to delete. Each node rebuilds the state at that event by a replay, and stores it
+//! in place of the deleted events. It deletes nothing until that state is durable. A node that cannot replay gets the
+//! state from a peer instead, when the log repairs or completes its archive.
 
 use super::past::{Moment, PastError, PastStates};
 use crate::handle::{Hub, committed};
@@ -16,7 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Prunes the local archive whenever it is behind the replicated state. Never returns.
+/// Prunes this node's archive of the log whenever the replicated state orders more events deleted than the node has
+/// deleted so far. Never returns.
 pub async fn run(hub: Hub, past: Arc<PastStates>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -25,7 +26,7 @@ pub async fn run(hub: Hub, past: Arc<PastStates>) {
         // it. A point before an upgrade cannot be replayed any more, so those segments stay until the next pruning.
         let is_due = hub.horizon() < last && !hub.log().segments(EventIndex(last.0 - 1)).is_empty();
         if is_due && let Err(error) = prune(&hub, &past, last).await {
-            warn!(%error, last = last.0, "failed to prune the archive; will retry");
+            warn!(%error, last = last.0, "failed to prune the archive of the event log; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

@@ -24,7 +24,8 @@ const DEFAULT_PERIOD_SECONDS: NonZeroU32 = NonZeroU32::new(24 * 3600).expect("no
 const DEFAULT_BYTES_PER_SECOND: NonZeroU32 = NonZeroU32::new(8 << 20).expect("nonzero");
 /// Opening a blob counts as reading this much, so that the rate also bounds the seeks for small files.
 const OPEN_BYTES: u64 = 64 << 10;
-/// Shorter pauses are added up, because a timer would lengthen each of them.
+/// The shortest time that the rate limiter sleeps. Shorter delays are accumulated first, because a timer oversleeps a
+/// little each time.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// How often progress is saved, which bounds the work that is repeated after a crash.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,7 +45,8 @@ impl Default for ScrubConfig {
     }
 }
 
-/// Scrubs once in each period until `stop` is cancelled. Without saved progress in `kv`, a pass starts at once.
+/// Checks this node's stored data for damage once in each configured period, until `stop` is cancelled. If `kv` has no
+/// saved progress, the first pass starts at once.
 pub async fn run(
     hub: Hub,
     dir: Arc<BlobDir>,
@@ -77,7 +79,7 @@ pub async fn run(
     }
 }
 
-/// The state of the scrubber. Its methods block, and break when the node stops.
+/// The state of the scrubber. Its methods block, and return `ControlFlow::Break` when the node is stopping.
 struct Scrubber {
     hub: Hub,
     dir: Arc<BlobDir>,
@@ -103,7 +105,7 @@ impl Scrubber {
         // An export reads every record, and marks the database as damaged if one is corrupt.
         if let Err(error) = self.hub.retired().export_stored(&mut self.throttle) {
             self.throttle.check_stop()?;
-            warn!(%error, "failed to scrub the records of jobs");
+            warn!(%error, "failed to scrub the records of finished jobs (a routine check for damage)");
         }
         self.dir.note_scrub();
         debug!("finished a scrub");
@@ -151,13 +153,14 @@ impl Scrubber {
 /// Limits the rate at which a blocking thread reads. As a writer, it discards its input at that rate.
 struct Throttle {
     bytes_per_second: NonZeroU32,
-    /// The pause that is owed for the bytes since the last one.
+    /// The sleep time that has accumulated for the bytes read since the last sleep.
     pause: Duration,
     stop: CancellationToken,
 }
 
 impl Throttle {
-    /// Pauses for as long as `bytes` take at the rate. Breaks as soon as the node stops.
+    /// Accounts for reading `bytes`, and sleeps as needed to stay within the rate. Returns `Break` as soon as the node
+    /// is stopping.
     fn charge(&mut self, bytes: u64) -> ControlFlow<()> {
         self.pause += Duration::from_secs(bytes) / self.bytes_per_second.get();
         if self.pause >= PAUSE_MIN {

@@ -1,5 +1,5 @@
-//! Adds tasks to an open job. A repeated request is recognised by its first task and its origin, without an
-//! idempotency key.
+//! Adds tasks to an open job, which is a job that accepts more tasks after it has been submitted. A repeated request
+//! needs no idempotency key: it is recognised by the number of its first task and by its `RequestOrigin`.
 
 use super::inputs::Validated;
 use super::references::invalid;
@@ -23,9 +23,9 @@ use forge_projections::{Command, Rejection};
 /// Tasks that have been added to a job.
 pub struct Added {
     pub tasks: AddedTasks,
-    /// The `tasks.added` event.
+    /// The index of the `tasks.added` event.
     pub index: EventIndex,
-    /// Whether an earlier copy of the request has added them.
+    /// Whether the request is a repeat, and the tasks were added when it was first sent.
     pub is_repeat: bool,
 }
 
@@ -33,7 +33,8 @@ impl Submitter<'_> {
     /// Adds tasks to the open job `id`, whose submission is `job`.
     ///
     /// # Errors
-    /// 409 if the job accepts no tasks, or if its next task has another number. Otherwise, as for [`Submitter::submit`].
+    /// 409 if the job accepts no tasks, or if `wanted.first` is not the number of its next task. Otherwise, as for
+    /// [`Submitter::submit`].
     pub async fn add(mut self, id: JobId, job: &JobSubmitted, wanted: &AddTasksRequest) -> Result<Added, Problem> {
         self.origin.idempotency = None;
         if let Some(added) = self.earlier_addition(id, wanted.first).await? {
@@ -57,7 +58,8 @@ impl Submitter<'_> {
         }
     }
 
-    /// Returns what this request has added before, or `None` if it can add its tasks at `first`.
+    /// If this request is a repeat, returns the tasks that it added the first time. Returns `None` if the request is
+    /// new and may add its tasks starting at number `first`, and an error if it may not.
     async fn earlier_addition(&self, id: JobId, first: ShardIndex) -> Result<Option<Added>, Problem> {
         let hub = self.requester.hub.clone();
         let found = records::find_job(&hub, id, |FoundJob { record, .. }| {
@@ -80,7 +82,8 @@ impl Submitter<'_> {
         Ok(None)
     }
 
-    /// Plans the new tasks, and makes the job hold the files in their manifest.
+    /// Plans the new tasks, and records that the job references the input files in their manifest, so that the files
+    /// are kept. Returns the fact that adds the tasks.
     async fn plan_addition(
         &self,
         id: JobId,
@@ -98,7 +101,9 @@ impl Submitter<'_> {
             let lineage = lineage::of_inputs(&hub, &fact).map_err(planning_problem)?;
             let job = Owner::KeptBy(fact.project, id);
             let mut inputs = new_to(&hub, job, &fact.inputs)?;
-            // A private blob is referenced again, which uses up its pin, unless only this job still has it.
+            // Reference a private blob again even if the job already has it, because that releases the pin that kept
+            // the blob for this request. Skip it only if the project has no record of it any more, and just this job
+            // still has it.
             inputs.retain(|digest| {
                 hub.read(|world| world.tenants.blobs().get(fact.project, digest).is_some())
                     || view.bytes_for(Owner::PrivateTo(id), digest).is_err()

@@ -1,7 +1,7 @@
 //! Plans a small job while it is being submitted, so that one batch has the job, its plan and its first assignments.
 //!
-//! This changes no outcome. If anything is in the way, here or on the leader, the job is committed without a plan, and
-//! the planner waits or fails as it does for any other job.
+//! This only saves time, and changes no outcome. If anything prevents planning early, here or on the leader, the job is
+//! committed without a plan, and the planner handles it like any other job.
 
 use super::Submitter;
 use super::inputs::{DraftBlobs, Validated};
@@ -16,9 +16,10 @@ use forge_projections::command::EarlyPlan;
 use forge_projections::{Command, Committed};
 use std::time::Duration;
 
-/// Maximum number of tasks of a job that is planned early.
+/// Maximum number of tasks for a job to be planned while it is being submitted.
 const TASKS_MAX: u64 = 1024;
-/// Maximum size of a blob that an early plan writes.
+/// Maximum size of a blob that may be written when a job is planned during its submission. A job whose plan needs a
+/// larger blob is planned afterwards.
 const BLOB_BYTES_MAX: usize = 1 << 20;
 /// How long a submission waits for its plan to be stored.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +31,8 @@ pub struct Planned {
     stored: Vec<(Replicated, Reservation)>,
 }
 
-/// Plans a job if it is small and depends on no other.
+/// Plans a job before it is committed, if it is small and depends on no other job. Returns `None` if the job has to be
+/// left to the planner.
 pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option<Planned> {
     let Validated { adapter, fact, listed, task_count } = validated;
     let adapter = adapter.tasks()?;
@@ -88,9 +90,10 @@ impl Planned {
     pub async fn commit(self, requester: &Requester) -> Result<Committed, Problem> {
         let committed = requester.command(self.command).await?;
         for (blob, _) in &self.stored {
-            // The job exists by now, and a repeated request would succeed, so a missing copy is left to repair.
+            // The job exists by now, and a repeated request would succeed, so only log a failure. The background repair
+            // makes any missing copy.
             if let Err(error) = requester.blobs.confirm(blob).await {
-                tracing::warn!(%error, "failed to confirm the copies of a plan");
+                tracing::warn!(%error, "failed to confirm that a blob of a new job's plan is replicated");
             }
         }
         Ok(committed)

@@ -17,9 +17,10 @@ use forge_projections::ledger::{Account, Price};
 use forge_projections::rules;
 use forge_projections::verification::{ordered_checks_percent, quoted_checks_percent};
 
-/// Maximum number of rejected agents listed in a plan.
+/// Maximum number of agents that a dry run lists as unable to run the job.
 const REJECTED_MAX: usize = 100;
-/// Fixed overhead of a job: planning, admission and reduction.
+/// Fixed time that the estimate adds for the hub's own work on a job: planning it, starting it, and combining its
+/// results.
 const OVERHEAD_MS: u64 = 500;
 /// Ratio of p95 to p50, which allows for slower machines and a few retries.
 const P95_FACTOR: u64 = 2;
@@ -114,7 +115,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     }
 }
 
-/// Says what the job would wait for, if no agent could run it now.
+/// If no agent could run the job now, returns a warning that says what the job would wait for.
 fn no_agent_warning(world: &World, fact: &JobSubmitted, demand: &Demand) -> Option<String> {
     let stay_min = DurationMs(0);
     let (Supply::Missing(why) | Supply::Pool(why)) = Explainer(world).supply(fact.project, demand, stay_min) else {

@@ -1,4 +1,5 @@
-//! Writes the manifest for a command whose `inputs` are a plain map from paths to blobs.
+//! Writes the manifest (the list of input files) for a `command` job whose `inputs` are a plain map from paths to
+//! blobs.
 
 use super::Submitter;
 use super::references::{failure, invalid};
@@ -25,7 +26,7 @@ pub(super) async fn store(
     files: BTreeMap<String, Digest>,
 ) -> Result<Digest, Problem> {
     if !submitter.may_upload {
-        let detail = "`inputs` has to be stored as a manifest, which requires scope blobs";
+        let detail = "`inputs` has to be stored as a manifest blob, which requires scope blobs on the API key";
         return Err(Problem::new(Code::Forbidden, detail).with("missing_scope", Scope::Blobs.name()));
     }
     let describe = |world: &World, (path, digest): (String, Digest)| {

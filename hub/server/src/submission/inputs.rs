@@ -1,8 +1,8 @@
-//! Decides which blobs a client may name, and validates their contents.
+//! Decides which blobs a client may use as a job's inputs, and validates their contents.
 //!
-//! One rule covers the spec and its manifest: a client may name the blobs that its project's clients can see and, when
-//! it adds tasks to a job, those that the job keeps. Neither includes a private blob, which only its owner may name, and
-//! only where the adapter does not read it.
+//! The same rule applies to the spec and to its manifest of input files. A client may use the blobs that are visible to
+//! its project. When it adds tasks to a job, it may also use the blobs that this job keeps. A private blob belongs to
+//! neither group: only its owner may use it, and only as an input that the adapter does not need to read.
 
 use crate::budget::Meter;
 use crate::handle::Hub;
@@ -18,7 +18,8 @@ use forge_tasks::command::manifest;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How much of a written blob a preview can read back. A plan reads only the headers of the arrays that it has converted.
+/// How many leading bytes are kept in memory of each blob that is written during validation or a dry run. Planning
+/// reads back only the headers of the arrays that it has converted, so this is enough.
 const PREVIEW_BYTES_MAX: usize = 4096;
 
 /// A submission whose inputs have passed all checks.
@@ -27,7 +28,7 @@ pub struct Validated {
     pub fact: JobSubmitted,
     /// The blobs that the spec's manifest refers to.
     pub listed: BTreeSet<Digest>,
-    /// The number of tasks, unless the kind has none or they need files that do not exist yet.
+    /// The number of tasks. `None` if this kind of job has no tasks, or if they need files that do not exist yet.
     pub task_count: Option<u64>,
 }
 
@@ -87,8 +88,8 @@ fn check_contents(
     Ok(Validated { adapter, fact, listed, task_count })
 }
 
-/// Keeps as many paths as a submission can record. The shallowest come first, since users are likely to have typed
-/// those.
+/// Keeps as many input paths as fit into the size limit of a submission. Paths with the fewest directory levels come
+/// first, since users are likely to have typed those.
 fn shallowest(mut paths: Vec<String>) -> Vec<String> {
     paths.sort_by_cached_key(|path| path.matches('/').count());
     let mut bytes = 0;
@@ -125,7 +126,8 @@ fn in_spec(adapter: &dyn Adapter, Fault { code, detail, .. }: Fault) -> Vec<Spec
     vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
 }
 
-/// Reports an outage if a blob could not be read from the object store, and otherwise an error in the request.
+/// Converts validation errors to an API error. If a blob could not be read from the object store, reports that the
+/// store is unavailable. Otherwise, reports invalid fields in the request.
 fn problem_of(faults: Vec<SpecFault>, has_bucket: bool) -> Problem {
     if has_bucket && let Some(fault) = faults.iter().find(|fault| fault.code == FailureCode::BlobUnreadable) {
         return Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str());
@@ -138,13 +140,14 @@ pub fn invalid_fields(faults: Vec<SpecFault>) -> Problem {
     Problem::fields(faults.into_iter().map(FieldFault::from).collect())
 }
 
-/// The blobs that an adapter sees before its work is committed: those that the client may name, and the first bytes of
-/// those that it has written. Nothing is stored.
+/// The blobs that an adapter can read while it validates or plans work that is not committed yet. These are the blobs
+/// that the client may use as inputs, and the first bytes of the blobs that the adapter itself has written. Nothing is
+/// stored.
 pub struct DraftBlobs<'b> {
     hub: &'b Hub,
     project: ProjectId,
     open_job: Option<JobId>,
-    /// A view without a holder, which only hashes what is written.
+    /// A view that belongs to no job, and so only hashes the blobs that are written instead of storing them.
     view: &'b View<'b>,
     kept_bytes_max: usize,
     /// The size and the first bytes of each blob that has been written.
@@ -163,7 +166,8 @@ impl<'b> DraftBlobs<'b> {
             || self.open_job.is_some_and(is_kept_by)
     }
 
-    /// Returns whether a blob is a user's private upload, or a private blob of their open job.
+    /// Returns whether a blob is a private upload of `user`, or a private blob of the job to which `user` is adding
+    /// tasks.
     fn is_private_to(&self, user: Option<UserId>, digest: &Digest) -> bool {
         if let Some(blob) = self.hub.read(|world| world.tenants.blobs().get(self.project, digest).cloned()) {
             return blob.is_private_to(user);
@@ -182,7 +186,7 @@ impl Blobs for DraftBlobs<'_> {
         if !self.may_name(digest) {
             return Err(Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")));
         }
-        // A client that is told now can upload the blob again, whereas its job would fail.
+        // Report a lost blob now, while the client can still upload it again. Otherwise its job would fail later.
         self.view.check_not_lost(digest)?;
         self.view.bytes(digest)
     }

@@ -1,4 +1,4 @@
-//! The one way in for work: jobs, retries, additions to open jobs, and dry runs.
+//! Handles every request that submits work: new jobs, retries, tasks added to open jobs, and dry runs.
 //!
 //! Each of them starts as a [`Draft`], and passes through the same steps:
 //!
@@ -34,12 +34,13 @@ use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// A request to run something.
+/// Handles one request to submit, retry, extend or estimate a job, and holds what is known about its sender.
 pub struct Submitter<'r> {
     pub requester: &'r Requester,
-    /// What the log records about the request, and by which a repeat is recognised.
+    /// What the log records about the request. It is also used to recognise a repeat of the same request.
     pub origin: RequestOrigin,
-    /// A value that only the key's holder can derive.
+    /// A secret value that only the holder of the API key can derive. It salts the blob that stores a job's environment
+    /// variables.
     pub salt: Digest,
     /// Whether the key may upload blobs.
     pub may_upload: bool,
@@ -52,14 +53,16 @@ struct Draft {
     /// The submission, with a placeholder for the digest of each of the `references`.
     submission: Submission,
     references: Option<References>,
-    /// The input files of a command that has listed them itself. The digest of its manifest is then a placeholder too.
+    /// The input files, if a `command` job lists them directly instead of naming a manifest blob. The manifest's digest
+    /// in `submission` is then a placeholder too.
     input_files: Option<BTreeMap<String, Digest>>,
 }
 
-/// Rejects a client that has too many jobs, which is cheaper before its request has been read.
+/// Rejects a submission if the project or user has too many jobs already. Call it before reading the request's body, so
+/// that a rejection is cheap.
 ///
 /// # Errors
-/// 429.
+/// 429 if a limit on the number of jobs has been reached.
 pub fn check_limits(requester: &Requester, project: ProjectId) -> Result<(), Problem> {
     let user = requester.user;
     Ok(requester.hub.read(|world| rules::check_job_count(world, project, user))?)
@@ -103,7 +106,8 @@ impl Submitter<'_> {
         Ok(Draft { submission, references, input_files })
     }
 
-    /// Waits until this node knows the blobs and jobs that a draft names, which may have been created through another.
+    /// Waits until this node has caught up with the log, if the draft refers to blobs or jobs. They may have been
+    /// created through another node.
     async fn catch_up(&self, draft: &Draft) -> Result<(), Problem> {
         let JobSubmitted { inputs, after, .. } = &draft.submission.fact;
         if inputs.is_empty() && after.is_empty() {
@@ -137,7 +141,8 @@ impl Submitter<'_> {
             Some(planned) => planned.commit(self.requester).await?,
             None => self.commit_unplanned(validated.fact).await?,
         };
-        // The leader recognises a repeat whose first try this node had not applied yet.
+        // The leader may recognise a repeated request that this node did not, because this node had not applied the
+        // original yet.
         if committed.replayed {
             return self.original_response(committed.index, requested);
         }
@@ -176,7 +181,7 @@ impl Submitter<'_> {
         Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest.to_string()))
     }
 
-    /// Commits a job that is left to the planner.
+    /// Commits a job without a plan. The planner plans it afterwards.
     async fn commit_unplanned(&self, mut fact: JobSubmitted) -> Result<Committed, Problem> {
         loop {
             let rejected = match self.requester.commit_as(self.origin, fact.clone()).await {

@@ -22,10 +22,10 @@ const LISTED_FILES_MAX: usize = 8;
 /// Size of the parts in which a file is copied.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Checks a submission's dependencies, and marks those that are met.
+/// Checks the jobs that a submission depends on, and sets `is_met` for those that have already finished.
 ///
 /// # Errors
-/// 422 if one is not a job of the project, or can no longer succeed.
+/// 422 if a dependency is not a job of the project, or can no longer succeed.
 pub fn look_up_dependencies(hub: &Hub, fact: &mut JobSubmitted) -> Result<(), Problem> {
     let ids: Vec<JobId> = fact.after.iter().map(|dependency| dependency.job).collect();
     let check = |world: &World| -> Result<(), Rejection> {
@@ -40,7 +40,7 @@ pub fn look_up_dependencies(hub: &Hub, fact: &mut JobSubmitted) -> Result<(), Pr
     Ok(records::read_with(hub, &ids, check)??)
 }
 
-/// The references to one job's output files: for each path, the JSON pointers of the fields that have it.
+/// The references to one job's output files: for each path, the JSON pointers of the request's fields that refer to it.
 type Paths = BTreeMap<String, Vec<String>>;
 
 /// The `JOB:PATH` strings in a request's spec, each of which stands for the digest of an earlier job's output file.
@@ -52,7 +52,8 @@ pub struct References {
 impl References {
     /// Returns the references in a request, or `None` if it has none.
     pub fn find(body: &Value, adapters: &dyn Adapters) -> Option<References> {
-        // In a job with tasks, such a string may be an ordinary argument, and `after` provides the files of other jobs.
+        // In a job with tasks, a `JOB:PATH` string may be an ordinary argument. Such a job gets the files of other jobs
+        // through `after` instead.
         if adapters.newest(body["kind"].as_str()?)?.tasks().is_some() {
             return None;
         }
@@ -174,7 +175,10 @@ impl Resolver<'_> {
                     1..=LISTED_FILES_MAX => {
                         suggestion(path, &example_paths.iter().map(String::as_str).collect::<Vec<_>>())
                     }
-                    _ => format!("use a path such as `{}`, as when the outputs of {id} are saved", example_paths[0]),
+                    _ => format!(
+                        "use a path such as `{}`, as it appears in the downloaded outputs of {id}",
+                        example_paths[0]
+                    ),
                 };
                 let detail = format!("{id} has no output file `{}`", excerpt(path));
                 return Err(invalid(&pointers[0], Code::BlobMissing.name(), detail, Some(fix)));
@@ -205,7 +209,9 @@ impl Resolver<'_> {
                 return reject("dependency_failed", format!("{id} {}", state.outcome()), remedy);
             }
             Some(_) => {
-                let detail = format!("{id} has not finished, and a spec's files are validated when it is submitted");
+                let detail = format!(
+                    "{id} has not finished, and its output files must exist before a job that uses them is submitted"
+                );
                 return reject("not_finished", detail, Remedy::WaitFor(id));
             }
             None => {}
@@ -226,7 +232,8 @@ impl Resolver<'_> {
             return Ok(file.digest);
         }
         let Some(key) = self.uploader else {
-            let detail = format!("`{path}` has to be copied to a blob of its own, which requires scope blobs");
+            let detail =
+                format!("`{path}` has to be copied to a blob of its own, which requires scope blobs on the API key");
             return Err(Problem::new(Code::Forbidden, detail).with("missing_scope", Scope::Blobs.name()));
         };
         let mut parts = (0..file.bytes).step_by(PART_BYTES as usize).map(|start| {

@@ -1,4 +1,5 @@
-//! Submits a job that has failed, been cancelled or been recalled again.
+//! Retries a job by submitting it again. The job must have failed, been cancelled, or had its results recalled because
+//! an agent was found wrong.
 
 use super::{Submitter, variables};
 use crate::bodies;
@@ -27,8 +28,9 @@ impl Submitter<'_> {
         // The job's spec does not include the tasks that were added while it was open. Such a job can therefore be
         // retried only if the request supplies the items itself, in `spec.items`.
         if original.additions().is_some() && body["spec"]["items"].is_null() {
-            let reason =
-                format!("tasks were added to {id} while it was open; submit those that did not succeed as a new job");
+            let reason = format!(
+                "tasks were added to {id} after it was submitted; submit the tasks that did not succeed as a new job"
+            );
             return Err(Rejection::invalid_transition("retry", reason).into());
         }
 
@@ -42,7 +44,8 @@ impl Submitter<'_> {
             request["spec"]["env"] = env;
         }
         let is_borrowed = submitted.is_borrowed || !self.owns(original);
-        // A colleague must not choose where this user's client saves files.
+        // When a user retries a colleague's job, the colleague must not get to choose where this user's client saves
+        // files.
         if is_borrowed && let Some(client) = request.pointer_mut("/spec/client").and_then(Value::as_object_mut) {
             client.remove("save");
         }
@@ -74,27 +77,29 @@ impl Submitter<'_> {
         // Only its owner may repeat a Python job. The client would unpickle the new job's results, which would let the
         // original owner's code run on its machine.
         if job.submitted.kind == "python" && !self.owns(job) {
-            let detail =
-                format!("only its owner can retry {id}, because the results of a Python job can run code in a client");
+            let detail = format!(
+                "only its owner can retry {id}, because loading a Python job's results can run code on your machine"
+            );
             return Err(Problem::new(Code::Forbidden, detail));
         }
         Ok(())
     }
 }
 
-/// Checks that a job has tasks to run again, and results that its retry can read.
+/// Checks that only the failed tasks of a job can be retried. Some task must need to run again, and the retry must use
+/// the same adapter version, so that it can read the results of the other tasks.
 fn check_failed_tasks(id: JobId, job: &JobRecord, is_recalled: bool, retry: &JobSubmitted) -> Result<(), Rejection> {
     let reason = if !is_recalled && job.shard_count > 0 && job.task_counts().succeeded == job.shard_count {
         format!("all tasks of {id} succeeded")
     } else if job.submitted.adapter_version != retry.adapter_version {
-        format!("{id} ran with another version of its kind; retry the whole job")
+        format!("{id} ran with another version of its job kind, so its results cannot be reused; retry the whole job")
     } else {
         return Ok(());
     };
     Err(Rejection::InvalidTransition { asked: "retry the failed tasks".into(), reason })
 }
 
-/// Returns a retry's dependency on an earlier job, which is added if necessary.
+/// Returns the retry's dependency on the earlier job `job`, and adds that dependency first if it is missing.
 fn depend_on(retry: &mut JobSubmitted, job: JobId) -> &mut Dependency {
     let position = retry.after.iter().position(|after| after.job == job).unwrap_or(retry.after.len());
     if position == retry.after.len() {

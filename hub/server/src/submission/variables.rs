@@ -1,4 +1,5 @@
-//! Keeps the values of a job's environment variables out of the log, and from everyone but its submitter.
+//! Keeps the values of a job's environment variables out of the log, and hides them from everyone but the job's
+//! submitter.
 
 use super::inputs::Validated;
 use super::references::failure;
@@ -45,7 +46,8 @@ pub(super) async fn hide(submitter: &Submitter<'_>, validated: &mut Validated) -
         return Ok(());
     }
     if let Some((name, _)) = env.iter().find(|(_, value)| *value == HIDDEN) {
-        let detail = format!("the value of `{name}` is known only to the owner of the original job");
+        let detail =
+            format!("the value of environment variable `{name}` is known only to the owner of the original job");
         let problem = Problem::new(Code::InvalidRequest, detail);
         return Err(problem.with_fix("submit a new job with your own value"));
     }

@@ -20,7 +20,7 @@ pub struct Counts {
     pub shards: u64,
     pub jobs_succeeded: u64,
     pub jobs_failed: u64,
-    /// Counted only for the whole cluster, and so always zero for a project.
+    /// The outcomes of spot checks. They are counted only for the whole cluster, and so are always zero for a project.
     pub checks: CheckOutcomes,
 }
 
@@ -71,7 +71,7 @@ impl Activity {
         }
     }
 
-    /// Adds each project's counts, and the cluster's checks, to the current minute.
+    /// Adds each project's counts, and the outcomes of the cluster's spot checks, to the current minute.
     fn add(&self, now: Timestamp, counted: &[(ProjectId, Counts)], checks: CheckOutcomes) {
         self.advance(now);
         let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,7 +100,7 @@ fn counts_of(event: &Event) -> Option<(JobId, Counts)> {
     }
 }
 
-/// Counts the checks whose outcome is among some events.
+/// Counts the spot checks that these events conclude, by outcome: confirmed, wrong or undecided.
 fn check_outcomes<'e>(events: impl Iterator<Item = &'e Event>) -> CheckOutcomes {
     let mut outcomes = CheckOutcomes::default();
     for event in events {
@@ -108,7 +108,8 @@ fn check_outcomes<'e>(events: impl Iterator<Item = &'e Event>) -> CheckOutcomes 
             Event::ShardVerified(e) => outcomes.confirmed += e.shards.count(),
             Event::SpotCheckAbandoned(e) => outcomes.undecided += e.shards.count(),
             Event::AgentProvenWrong(_) => outcomes.wrong += 1,
-            // The agent has lost a dispute, but without the proof that its removal would take.
+            // The agent has lost a dispute. That counts as a wrong result, although it is not enough proof to remove
+            // the agent.
             Event::AgentQuarantined(e) if matches!(e.reason, TrustReason::Outvoted | TrustReason::Refuted) => {
                 outcomes.wrong += 1;
             }
@@ -128,11 +129,12 @@ fn check_outcomes<'e>(events: impl Iterator<Item = &'e Event>) -> CheckOutcomes 
     outcomes
 }
 
-/// Reports every event that this node applies from now on.
+/// Feeds every event that this node applies from now on into the metrics and the activity charts. On the leader, also
+/// writes log lines for notable events.
 pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
     let mut batches = hub.subscribe();
     let mut logged_term = 0;
-    // Discard amounts from events applied before the subscription.
+    // Discard the voided credit amounts of the events that were applied before the subscription.
     hub.take_voided();
     // The only voter of a cluster is elected before this task subscribes to events, so log that election here.
     if hub.is_leader() {
@@ -149,7 +151,8 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
             Err(RecvError::Closed) => return,
         };
         let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
-        // Only the leader logs events, and only those of its own term. Earlier ones were logged by the leader then.
+        // Only the leader logs events, and only those of its own term. Earlier events were logged by the leader of
+        // their term.
         let should_log = hub.is_leader() && batch.term == hub.term();
         let read = |world: &forge_projections::World| {
             metrics.events_applied.count(&batch, world);
@@ -160,7 +163,8 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
         // Include retired jobs in the read, because a job may retire before this task sees the batch in which it ended.
         let jobs: Vec<JobId> = batch.batch.events().filter_map(|(_, event)| event.job()).collect();
         let (counted, ended) = hub.read_jobs(&jobs, read).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read retired jobs; they are missing from logs, metrics and charts");
+            tracing::warn!(%error, "failed to read finished jobs from disk; they are missing from logs, metrics and \
+                charts");
             hub.read(read)
         });
         metrics.events_applied.count_voided(hub.take_voided());

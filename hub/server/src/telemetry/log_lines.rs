@@ -44,7 +44,8 @@ pub fn finished_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, F
     ended.filter_map(read).collect()
 }
 
-/// Logs a batch. `ended` comes from [`finished_jobs`], and `logged_term` is the last term whose leader was logged.
+/// Writes a log line for each notable event in a batch. `ended` comes from [`finished_jobs`], and `logged_term` is the
+/// last Raft term whose election was logged.
 pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logged_term: &mut Term) {
     for (position, (index, event)) in batch.batch.events().enumerate() {
         let key = requesting_key(&batch.batch, position, event).map(display);
@@ -82,7 +83,7 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::NodeAdmitted(e) => line!(info, index, "node joined", node = %e.node, address = e.addresses.peers),
         Event::NodeLost(e) => line!(warn, index, "node lost; its agents will reconnect to other nodes", node = %e.node),
         Event::ClusterRecovered(e) => {
-            line!(warn, index, "cluster recovered from one node", node = %e.node, incarnation = e.incarnation.0)
+            line!(warn, index, "cluster recovered from one node's log; all other nodes were removed", node = %e.node, incarnation = e.incarnation.0)
         }
         Event::NodeInviteRevoked(e) => line!(info, index, "join token revoked", token = %e.invite, key),
         Event::ClusterFormed(e) => line!(info, index, "cluster formed", voters = e.voters.len()),
@@ -100,7 +101,7 @@ fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
             line!(info, index, "retention period set", project = %e.project, period, key);
         }
         Event::ProjectConsentSet(e) => {
-            line!(info, index, "consent to commands set", project = %e.project, provider = %e.provider, allowed = e.is_allowed, key);
+            line!(info, index, "project allowed or disallowed a provider to run its programs", project = %e.project, provider = %e.provider, allowed = e.is_allowed, key);
         }
         Event::ProjectDeleted(e) => {
             line!(info, index, "project deleted", project = %e.project, credits = %e.balance, key)
@@ -123,14 +124,22 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::EnrolmentCreated(e) if e.uses_max != Some(1) => {
             line!(info, index, "reusable enrolment token created", provider = %e.provider, name = e.name, key);
         }
-        Event::PoolLost(e) => line!(warn, index, "pool has stopped polling", pool = %e.pool),
+        Event::PoolLost(e) => line!(warn, index, "machine pool has stopped polling the hub", pool = %e.pool),
         Event::EnrolmentRevoked(e) => line!(info, index, "enrolment token revoked", token = %e.enrolment, key),
-        Event::AgentRejected(e) => line!(warn, index, "agent rejected", agent = %e.agent, reason = e.reason),
+        Event::AgentRejected(e) => {
+            line!(warn, index, "agent rejected: incompatible release", agent = %e.agent, reason = e.reason)
+        }
         Event::AgentDrained(e) => line!(info, index, "agent drained", agent = %e.agent, reason = e.reason, key),
         Event::AgentRetired(e) => line!(info, index, "agent retired", agent = %e.agent, key),
-        Event::AgentUndrained(e) => line!(info, index, "agent drain lifted", agent = %e.agent, key),
-        Event::AgentForgotten(e) => line!(info, index, "agent forgotten after a long absence", agent = %e.agent),
-        Event::ProviderSuspended(e) => line!(warn, index, "provider suspended", provider = %e.provider),
+        Event::AgentUndrained(e) => {
+            line!(info, index, "agent drain lifted; it accepts work again", agent = %e.agent, key)
+        }
+        Event::AgentForgotten(e) => {
+            line!(info, index, "agent forgotten after a long absence; it has to enrol again", agent = %e.agent)
+        }
+        Event::ProviderSuspended(e) => {
+            line!(warn, index, "provider suspended: too many of its agents returned wrong results", provider = %e.provider)
+        }
         Event::AgentEnrolled(e) => {
             let agent = AgentId::from_event(index);
             line!(info, index, "agent enrolled", %agent, provider = %e.provider, anchor = e.anchor);
@@ -152,10 +161,10 @@ fn log_agent_event(index: EventIndex, event: &Event, key: &RequestingKey) {
         Event::AgentKeyReplaced(e) => line!(warn, index, "agent key replaced", agent = %e.agent),
         Event::AgentProvenWrong(e) => {
             let shard = ShardId { job: e.job, shard: e.shard };
-            line!(warn, index, "agent proven wrong", agent = %e.agent, %shard);
+            line!(warn, index, "agent proven to have returned a wrong result", agent = %e.agent, %shard);
         }
         Event::AgentQuarantined(e) => {
-            line!(warn, index, "agent quarantined", agent = %e.agent, reason = e.reason.name());
+            line!(warn, index, "agent quarantined; all its further results are recomputed", agent = %e.agent, reason = e.reason.name());
         }
         Event::AgentRemoved(e) => {
             line!(warn, index, "agent removed", agent = %e.agent, reason = e.reason.name())

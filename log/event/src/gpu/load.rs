@@ -1,4 +1,5 @@
-//! The use of each of an agent's GPUs. A total would not do, because two half-free GPUs are not a free one.
+//! Tracks how much of each of an agent's GPUs is reserved. A single total would not be enough, because two half-free
+//! GPUs cannot run a shard that needs a whole one.
 
 use super::{COUNT_MAX, SHARES_PERMILLE, WHOLE_PERMILLE};
 use crate::Resources;
@@ -31,7 +32,7 @@ impl GpuSet {
     }
 }
 
-/// The thousandths that are reserved of each of an agent's GPUs.
+/// How much of each of an agent's GPUs is reserved, in thousandths of a GPU.
 ///
 /// # Examples
 ///
@@ -50,7 +51,8 @@ impl GpuSet {
 pub struct GpuLoad(Vec<u32>);
 
 impl GpuLoad {
-    /// Returns the most that one more shard could reserve: all unused GPUs or, if there is none, a share of one.
+    /// Returns the largest GPU amount, in thousandths, that one more shard could reserve: all unused GPUs together or,
+    /// if none is unused, the largest allowed fraction that fits on one GPU.
     #[inline]
     pub fn largest_fit_permille(&self, capacity: Resources) -> u32 {
         if self.0.is_empty() {
@@ -64,8 +66,8 @@ impl GpuLoad {
         }
     }
 
-    /// Returns the GPUs for a shard that fits. A share goes to the fullest GPU that has room, which keeps the others
-    /// whole.
+    /// Chooses the GPUs for a shard, which must fit. A shard that needs a fraction of a GPU gets the fullest GPU that
+    /// has room, which leaves the others free for shards that need whole GPUs.
     pub fn choose(&self, capacity: Resources, needed: Resources) -> GpuSet {
         if needed.gpu_permille == 0 {
             return GpuSet::default();

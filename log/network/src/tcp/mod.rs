@@ -1,7 +1,8 @@
 //! Links over TLS on TCP, which costs far less CPU time per byte than QUIC. The task that uses a link also drives it.
 //!
-//! Each link is a TCP connection that belongs to a QUIC connection, its *parent*. The parent has found the peer's
-//! address and checked its format, and its keep-alives detect a dead peer: when it closes, the link breaks.
+//! Each link is a TCP connection that belongs to a QUIC connection, its *parent*. The parent has already found the
+//! peer's address and checked that the peer's version is compatible. Its keep-alives detect a dead peer: when the
+//! parent closes, the link breaks.
 //!
 //! After the TLS handshake, the client sends the parent's id, and the server responds with one byte. Frames follow.
 
@@ -38,7 +39,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 const PROTOCOL: &[u8] = b"forge-blob";
 /// The server's response to a link that it accepts.
 const ACCEPTED: u8 = 1;
-/// Links to more distant peers use QUIC, which needs no new handshake or slow start, and tolerates packet loss.
+/// The longest round-trip time at which TCP is used for a peer. Links to more distant peers use QUIC, which needs no
+/// new handshake or slow start, and tolerates packet loss.
 const NEARBY_ROUND_TRIP_MAX: Duration = Duration::from_millis(20);
 /// Timeout for all handshakes of a link to a nearby peer.
 const OPEN_DEADLINE: Duration = ROUND_TRIP_MAX;
@@ -54,7 +56,7 @@ const READ_BUFFER_BYTES: usize = 256 * 1024;
 type Stream = TlsStream<BufReader<TcpStream>>;
 type ParentId = [u8; 16];
 
-/// Opens the links that belong to one outgoing QUIC connection.
+/// Opens TCP links for large blobs to one peer. They all belong to one outgoing QUIC connection, the `parent`.
 pub(crate) struct TcpDialer {
     identity: Arc<Identity>,
     parent: Arc<Connection>,
@@ -88,7 +90,8 @@ impl TcpDialer {
         // The attempt is a separate task, so that it records its outcome even if nobody waits for it.
         let attempt = tokio::spawn(self.attempt(slot));
         if has_failed {
-            // A firewall must not delay every link, so this attempt only finds out whether the next link can use TCP.
+            // The last attempt failed, perhaps because of a firewall, which must not delay every link. So do not wait:
+            // this attempt only finds out whether the next link can use TCP.
             return None;
         }
         attempt.await.ok()?
@@ -128,7 +131,7 @@ impl TcpDialer {
     }
 }
 
-/// Accepts the links of members.
+/// Accepts the TCP links over which other members of the cluster transfer large blobs.
 #[derive(Clone)]
 pub(crate) struct TcpAcceptor {
     tls: TlsAcceptor,
@@ -193,7 +196,8 @@ impl TcpAcceptor {
     }
 }
 
-/// Returns an id that only the two ends of a QUIC connection can derive.
+/// Returns an ID for a QUIC connection that only its two ends can derive. A TCP link sends it to show which QUIC
+/// connection it belongs to.
 fn parent_id(parent: &Connection) -> ParentId {
     let mut id = ParentId::default();
     parent.export_keying_material(&mut id, PROTOCOL, &[]).expect("the handshake is complete");
@@ -213,7 +217,8 @@ fn into_link(stream: Stream, parent: Arc<Connection>, stalls: Arc<Stalls>, slot:
     Link::new(Box::new(sender), Box::new(receiver))
 }
 
-/// Runs `work`, unless `parent` closes first. Records a stall.
+/// Runs `work` on a TCP link, but fails if the link's QUIC connection, `parent`, closes first. If `work` times out,
+/// records in `stalls` that TCP has stalled with this peer.
 async fn while_open<T>(
     parent: &Connection,
     stalls: &Stalls,
@@ -234,7 +239,7 @@ struct TcpSender {
     writer: WriteHalf<Stream>,
     parent: Arc<Connection>,
     stalls: Arc<Stalls>,
-    /// An outgoing link's share of [`CONNECTIONS_MAX`].
+    /// For an outgoing link, the permit that counts it against [`CONNECTIONS_MAX`] until it is dropped.
     _slot: Option<OwnedSemaphorePermit>,
 }
 

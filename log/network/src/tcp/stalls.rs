@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// A link has stalled once its peer has accepted none of the waiting data for this long. A dead peer closes the link's
-/// parent sooner.
+/// A TCP link counts as stalled once its peer has accepted none of the waiting data for this long. If the peer is dead,
+/// its QUIC connection closes sooner, and that breaks the link first.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a silent link is probed, which tells a receiver that the sender has given up.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,21 +38,23 @@ impl Stalls {
         stalls
     }
 
-    /// Returns the peers with which TCP is being avoided.
+    /// Returns the peers with which a TCP transfer has stalled recently, so that QUIC is used instead.
     pub fn peers(&self) -> Vec<PublicKey> {
         self.recent().keys().copied().collect()
     }
 
-    /// Returns whether TCP is being avoided with the peer of `parent`.
+    /// Returns whether a TCP transfer has stalled recently with the peer of the QUIC connection `parent`, so that TCP
+    /// should be avoided.
     pub fn contains(&self, parent: &Connection) -> bool {
         peer_key(parent).is_some_and(|key| self.recent().contains_key(&key))
     }
 
-    /// Records that a link of `parent` has stalled.
+    /// Records that a TCP transfer has stalled with the peer of the QUIC connection `parent`.
     pub fn insert(&self, parent: &Connection) {
         let Some(key) = peer_key(parent) else { return };
         if self.recent().insert(key, Instant::now()).is_none() {
-            tracing::warn!(peer = %parent.remote_address(), "a transfer over TCP has stalled; large blobs use UDP meanwhile");
+            tracing::warn!(peer = %parent.remote_address(), "a transfer over TCP has stalled; large blobs to and from \
+                this peer use UDP for 10 minutes");
         }
     }
 }

@@ -17,14 +17,14 @@ const BUFFER_BYTES: u64 = 8 << 20;
 /// Buffer size for the rows of a symmetric output. More buffered rows allow longer reads when the lower triangle is
 /// mirrored.
 const SYMMETRIC_BUFFER_BYTES: u64 = 64 << 20;
-/// Memory for each tile's entries in the lists of results and bands.
+/// Estimated memory for keeping track of one tile while the output is assembled.
 const TILE_BYTES: u64 = 256;
 const OUTPUT: MemoryCause = MemoryCause { pointer: "/spec/A", fix: "split the matrices across several jobs" };
 
-/// What a matrix has to the right of the tiles that were computed for it.
+/// How to fill the part of a matrix to the right of its computed tiles, if only the lower triangle was computed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UpperTriangle {
-    /// The matrix is symmetric.
+    /// The matrix is symmetric, so the entries are copied from the lower triangle.
     Mirrored,
     Zero,
 }
@@ -36,13 +36,14 @@ pub struct Band {
     pub tiles: Vec<(Digest, Range<u64>)>,
 }
 
-/// Returns the tiles of a finished stage, in shard order.
+/// Returns the digests of the tiles that a finished stage has computed, in shard order.
 pub fn tiles_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
     let blob = |result: &[u8]| decode::<TileResult>(result).expect("stored results passed their checks").blob;
     ShardResults::of(stage).parts().map(blob).collect()
 }
 
-/// Stores a matrix product. `tiles` must be in shard order.
+/// Assembles the tiles of a matrix product into one `.npy` blob, and returns its digest and size. `tiles` must be in
+/// shard order.
 ///
 /// # Errors
 /// See [`store`].
@@ -60,8 +61,8 @@ pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs
     store(grid.product.dtype, shape, grid.product.shape()[2], &bands, upper, blobs)
 }
 
-/// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size. What lies to the right of
-/// a band's tiles is filled as `upper` says.
+/// Stacks `bands` (rows of tiles) vertically and stores them as a `.npy` blob, returning its digest and size. The
+/// entries to the right of a band's tiles are mirrored or left as zeros, as `upper` says.
 ///
 /// Rows that exceed the buffer are copied piece by piece, without mirroring. That is safe because the limits on tiles
 /// keep the rows of a square output within the buffer.
@@ -118,12 +119,13 @@ pub fn store(
     header.store(chunks, blobs)
 }
 
-/// Pairs each band with the index of its first row.
+/// Pairs each band (row of tiles) with the index of its first row in the matrix.
 fn with_tops(bands: &[Band]) -> impl Iterator<Item = (u64, &Band)> {
     bands.iter().scan(0, |top, band| Some((core::mem::replace(top, *top + band.height), band)))
 }
 
-/// Reads the rows of `bands` in pieces of at most one buffer. `entry_bytes` is the size of an entry.
+/// Reads the matrix rows in `bands` in pieces of at most one buffer, for rows that are too wide to be buffered whole.
+/// `entry_bytes` is the size of an entry.
 fn wide_rows(entry_bytes: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
     let rows = bands.iter().flat_map(|band| (0..band.height).map(move |row| (row, &band.tiles)));
     let byte_ranges = rows.flat_map(move |(row, tiles)| {
@@ -139,7 +141,8 @@ fn wide_rows(entry_bytes: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterat
     })
 }
 
-/// Fills `out`, which holds `rows` of a symmetric matrix, from column `first_col` on. An entry has `N` bytes.
+/// Fills in `rows` of a symmetric matrix from column `first_col` on, by copying the mirrored entries from the lower
+/// triangle. `out` holds those rows, and an entry has `N` bytes.
 fn mirror<const N: usize>(
     bands: &[Band],
     rows: Range<u64>,

@@ -1,6 +1,7 @@
 //! Warnings about a job's operands and output.
 //!
-//! A search for unusual entries takes a pass over a matrix, so it runs only if the final check saw a reason for it.
+//! A search for unusual entries, such as NaN, takes a whole pass over a matrix. It therefore runs only if the final
+//! check of the output has found a sign of them.
 
 use super::factor::Conditioning;
 use super::freivalds::Findings;
@@ -17,12 +18,13 @@ use forge_event::FailureCode;
 use forge_spec::faults::FileFault;
 use forge_spec::results::format::counted;
 
-/// Side of the blocks in which the two triangles are compared.
+/// Side length of the square blocks in which a matrix's upper and lower triangles are compared for symmetry.
 const BLOCK_SIDE: u64 = 512;
-/// A factor is reported as ill-conditioned if a solve with it can be expected to have a larger relative error.
+/// A matrix gets an ill-conditioning warning if solving with its Cholesky factor can be expected to have a relative
+/// error above this value.
 const SOLVE_ERROR_MAX: f64 = 1e-3;
 
-/// The unusual entries of an array.
+/// The result of scanning an array for NaN and infinite entries, and for its largest entry.
 struct EntryStatistics {
     non_finite: u64,
     /// The matrix, row and column of the first non-finite entry, in row-major order.

@@ -19,14 +19,16 @@ use forge_contract::adapter::{Blobs, Fault, FinishedStage, ShardCosts};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of tiles along the diagonal. A plan lists up to 32 × 32 finished tiles inline.
+/// Maximum number of tiles along the diagonal. It bounds the size of a stage's plan, which then lists up to 32 × 32
+/// finished tiles.
 pub const TILES_ACROSS_MAX: u64 = 64;
 /// Target number of tiles along the diagonal.
 const TILES_ACROSS: u64 = 16;
 /// Minimum and maximum tile size chosen by the planner.
 const SIDES: [u64; 2] = [512, 2048];
 
-/// One stage: the diagonal tile of a column, or the tiles below it.
+/// One stage of a Cholesky factorization. It computes either the diagonal tile of one column of tiles, or the tiles
+/// below that.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CholeskyStage {
     pub dtype: Dtype,
@@ -43,7 +45,7 @@ pub struct CholeskyStage {
 }
 
 impl CholeskyStage {
-    /// Plans the stage that follows `done`, with the spec's `tile`.
+    /// Plans the stage that follows the finished stages `done`. `tile` is the tile size from the spec, if it sets one.
     ///
     /// # Errors
     /// `too_many_tiles` or `tile_too_large`.
@@ -102,7 +104,7 @@ impl CholeskyStage {
         self.col + 1 == self.tiles_across()
     }
 
-    /// Returns the payload for tile `index`.
+    /// Returns the description of the work that an agent gets for this stage's tile `index`.
     pub fn work(&self, index: u64) -> FactorTile {
         // `left` has `col` finished tiles for each row of tiles, starting with the row of the diagonal tile.
         let finished_in_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();

@@ -11,8 +11,8 @@ const BYTE_PS: u64 = 2000;
 /// Picoseconds to set up the multiplication of one matrix of a batch.
 const MATRIX_PS: u64 = 1_000_000;
 
-/// Returns the picoseconds per entry of a product. The cost of reading the operands is spread evenly over all entries,
-/// so that tiling has no effect.
+/// Returns the estimated CPU time per entry of a product, in picoseconds. The cost of reading the operands is spread
+/// evenly over all entries, so that the total does not depend on the tile size.
 pub fn product_entry_ps(product: &Product) -> u64 {
     let [_, rows, cols] = product.shape();
     let for_all_terms = |ps: u64| product.inner.saturating_mul(ps);

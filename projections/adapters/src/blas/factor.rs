@@ -2,7 +2,7 @@
 //!
 //! The accuracy of a Cholesky factorization depends on the condition number of `H = D⁻¹·A·D⁻¹`, where `D` scales the
 //! diagonal to 1. Solving `L·z = D·e` for a vector `e` of ±1 gives `‖z‖² = eᵀ·H⁻¹·e`, so `‖z‖² / n` is a lower bound on
-//! it. Each sign is chosen to make `z` grow.
+//! that condition number. Each sign is chosen to make `z` grow.
 //!
 //! Source: A. Cline, C. Moler, G. Stewart and J. Wilkinson, *An Estimate for the Condition Number of a Matrix*, 1979.
 

@@ -6,8 +6,8 @@
 //! wrong entry is never multiplied by a small number, and errors of `t` times the tolerance cancel with probability
 //! below 1/t.
 //!
-//! The tolerance of a row follows its largest entry, so a column of huge entries would hide errors in all others. Such
-//! columns are scaled down by smaller entries of `x`.
+//! The tolerance of a row grows with its largest entry, so a column of huge entries would hide errors in all other
+//! columns. A second, *balanced* pass therefore scales such columns down, by using smaller entries of `x` for them.
 //!
 //! Source: R. Freivalds 1977; N. Higham, *Accuracy and Stability of Numerical Algorithms*, §3.1 and theorem 10.3.
 
@@ -28,10 +28,12 @@ const FLOOR: f64 = 1e-150;
 /// Rows above this magnitude are not checked, because the check itself could overflow.
 const CEILING: f64 = 1e290;
 
-/// A product is checked again with balanced columns if their magnitudes differ by more than this factor.
+/// If the magnitudes of a product's columns differ by more than this factor, the product is checked a second time, with
+/// the columns scaled to equal weight.
 const IMBALANCE_MAX: f64 = 16.0;
 
-/// What the check of a product saw, which tells whether a search for unusual entries is worthwhile.
+/// What the check of a product noticed about its values. It tells whether a full scan for NaN, overflow or rounding is
+/// worthwhile.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Findings {
     /// Whether some row or column could not be checked, because it involves NaN, an infinity or a possible overflow.
@@ -44,7 +46,8 @@ pub struct Findings {
     pub magnitude: f64,
 }
 
-/// Checks that `output` is the part `tile` of `product`, and calls `report_wrong` with each error's matrix and row.
+/// Checks that `output` equals the part `tile` of `product`, within rounding error. For each row that is wrong, calls
+/// `report_wrong` with the index of its matrix in the batch and the index of the row.
 ///
 /// # Errors
 /// If a blob cannot be read.
@@ -86,7 +89,8 @@ pub fn product(
 pub enum Verdict {
     Right,
     Wrong,
-    /// Some row is too large to check or not finite, as it may rightly be if A is not positive definite.
+    /// Some row is not finite or too large to check. That need not be the agent's fault, because it can happen if A is
+    /// not positive definite.
     Overflow,
 }
 
@@ -137,7 +141,8 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
     Ok(verdict)
 }
 
-/// Returns the relative rounding error of a row of `cols` sums of `inner` terms.
+/// Returns a bound on the relative rounding error when checking a row of `cols` entries, each of which is a sum of
+/// `inner` terms.
 fn gamma(inner: u64, cols: u64) -> f64 {
     // Each term is rounded twice, by the shard and by this check, and each rounding errs by at most half of `EPSILON`.
     // That makes one `EPSILON` per term. The 1.01 and the 8 are safety margins.
@@ -151,9 +156,9 @@ struct Row {
     /// `alpha·A·(B·x) + beta·C·x`.
     expected: f64,
     expected_size: f64,
-    /// The size of `A·(B·x)`.
+    /// `A·(B·x)`, computed with absolute values.
     sum_size: f64,
-    /// `target·x`.
+    /// The output that is being checked, multiplied by `x`.
     found: f64,
     found_size: f64,
     /// A bound on the rounding errors in f64, of both the shards and this check.
@@ -169,9 +174,10 @@ impl Row {
     }
 }
 
-/// Multiplies `target` and the part `tile` of `product` by a random vector, and visits each row with its matrix and
-/// index, and whether this is the second, balanced pass. Returns whether columns were skipped because they are not
-/// finite in B, which would spoil every row.
+/// Multiplies both the output `target` and the part `tile` of `product` by a random vector. Calls `visit` for each row,
+/// with the index of its matrix, the row's index, the two products, and whether this is the second pass, in which the
+/// columns are scaled to equal weight. Returns whether columns were skipped because they are not finite in B, which
+/// would spoil every row.
 fn each_row(
     product: &Product,
     tile: &Tile,
@@ -274,12 +280,13 @@ fn smallest(magnitudes: &[f64]) -> f64 {
     magnitudes.iter().copied().filter(|magnitude| *magnitude > 1e50 * FLOOR).fold(f64::MAX, f64::min)
 }
 
-/// Yields the entries of a run, each with its column.
+/// Yields the entries of `run`, a consecutive part of a matrix row or column, each with its column index.
 fn columns(run: Run<'_>) -> impl Iterator<Item = (usize, f64)> {
     run.values.iter().enumerate().map(move |(at, entry)| (if run.is_column { run.col } else { run.col + at }, *entry))
 }
 
-/// A vector, and the sums of the absolute values of its entries' terms.
+/// A vector in Freivalds' check: the random vector, or a matrix multiplied by it. `sizes` holds the same product
+/// computed with absolute values, which bounds the rounding error.
 #[derive(Default)]
 struct Probe {
     values: Vec<f64>,
@@ -289,7 +296,7 @@ struct Probe {
 }
 
 impl Probe {
-    /// Returns the random vector for an output.
+    /// Returns the random vector with which `output` is checked. It is seeded with the output's digest.
     fn new(output: MatrixView) -> Probe {
         let mut rng = CheckRng::new(&output.blob, 0, 0);
         let mut values = vec![0.0; output.shape()[2].min(SIDE_MAX) as usize];

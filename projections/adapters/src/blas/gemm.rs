@@ -9,8 +9,8 @@ use core::ops::Range;
 /// Implementations must compute `acc[r][c] = RN(acc[r][c] + a[r][l]·b[l][c])` for ascending `l`, with one fused
 /// multiply-add per term. The result is then bit-identical regardless of blocking and SIMD width.
 pub trait Gemm {
-    /// `shape` is `[rows, inner, cols]`. `a` is rows × inner, `b` is inner × cols and `acc` is rows × cols, all
-    /// row-major.
+    /// Adds the product of `a` and `b` to `acc`. `shape` is `[rows, inner, cols]`. `a` is rows × inner, `b` is inner ×
+    /// cols and `acc` is rows × cols, all row-major.
     fn f64(&self, shape: [usize; 3], a: &[f64], b: &[f64], acc: &mut [f64]);
 }
 

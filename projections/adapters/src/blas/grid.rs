@@ -16,18 +16,21 @@ pub const TILES_MAX: u64 = 65_536;
 pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
 /// Target run time per shard, in picoseconds.
 const SHARD_PS: u64 = 1_000_000_000_000;
-/// The planner does not make shards shorter than this to occupy more CPUs.
+/// The shortest run time per shard, in picoseconds, to which the planner shrinks shards in order to keep more CPUs
+/// busy.
 const SHARD_PS_MIN: u64 = 20_000_000_000;
-/// A product that takes this long is expected to run in parallel.
+/// If a product takes at least this many nanoseconds but has only one tile, the job gets a warning that it cannot run
+/// in parallel.
 const PARALLEL_NS_MIN: u128 = 250_000_000;
 /// Maximum side of a square tile chosen by the planner.
 const SIDE_MAX: u64 = 2048;
-/// Minimum side chosen by the planner. A smaller tile spends more time reading its panels than multiplying them.
+/// Minimum side of a tile chosen by the planner. A smaller tile spends more time reading its rows of A and columns of B
+/// than multiplying them.
 const SIDE_MIN: u64 = 256;
 /// Target number of tiles per CPU.
 const TILES_PER_CPU: u64 = 4;
 /// Limits up to which a product is small enough for the hub to check every tile in full: the number of its tiles, and
-/// the entries in all of their panels together.
+/// the total number of entries of A and B that those tiles read.
 const SMALL_TILES_MAX: u64 = 64;
 const SMALL_PANEL_ENTRIES_MAX: u64 = 1 << 22;
 
@@ -62,7 +65,7 @@ impl Grid {
             if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, matrix_count) } else { 1 };
         let grid = Grid { product, lower_only: spec.op == Op::Syrk, tile_shape: [matrices_per_tile, height, width] };
         if grid.counts().iter().product::<u64>() > TILES_MAX {
-            let detail = format!("tile size {height}×{width} exceeds the limit of {TILES_MAX} tiles");
+            let detail = format!("with tile size {height}×{width}, the output exceeds the limit of {TILES_MAX} tiles");
             return Err(Fault::new(FailureCode::TooManyTiles, detail));
         }
         Ok(grid)
@@ -74,8 +77,8 @@ impl Grid {
         core::array::from_fn(|axis| shape[axis].div_ceil(self.tile_shape[axis]))
     }
 
-    /// Yields the number of tiles in each *band*, or row of tiles. Tiles are numbered in row-major order so that
-    /// consecutive shards reuse a cached panel of A.
+    /// Yields the number of tiles in each *band*, or row of tiles. Tiles are numbered in row-major order, so that
+    /// consecutive shards reuse the same cached rows of A.
     pub fn band_lengths(&self) -> impl Iterator<Item = u64> + '_ {
         let [groups, down, across] = self.counts();
         let [_, height, width] = self.tile_shape;
@@ -88,7 +91,8 @@ impl Grid {
         if self.lower_only { self.band_lengths().sum() } else { self.counts().iter().product() }
     }
 
-    /// Returns a warning if a large product has a single tile, as that of a tall matrix with itself does.
+    /// Returns a warning if a slow product has only one tile, and so cannot run in parallel. An example is `Aᵀ·A` for a
+    /// tall, narrow matrix A.
     pub fn serial_warning(&self) -> Option<&'static str> {
         if self.tile_count() > 1 || self.costs().total() < PARALLEL_NS_MIN {
             return None;
@@ -107,12 +111,12 @@ impl Grid {
         count <= SMALL_TILES_MAX && entries <= SMALL_PANEL_ENTRIES_MAX
     }
 
-    /// Returns the band that holds a row of a matrix.
+    /// Returns the index of the band (row of tiles) that holds row `row` of matrix number `matrix` in the batch.
     pub fn band_of(&self, matrix: u64, row: u64) -> u64 {
         matrix / self.tile_shape[0] * self.counts()[1] + row / self.tile_shape[1]
     }
 
-    /// Returns the position of the tile in column `across` of a band.
+    /// Returns the position in the output of the tile in column `across` of the row of tiles `band`.
     pub fn tile(&self, band: u64, across: u64) -> Tile {
         let shape = self.product.shape();
         let down = self.counts()[1];
@@ -121,7 +125,7 @@ impl Grid {
         Tile { matrices: cut(0, band / down), rows: cut(1, band % down), cols: cut(2, across) }
     }
 
-    /// Returns the payload for tile `index`.
+    /// Returns the description of the work that an agent gets for tile `index`.
     pub fn work(&self, index: u64) -> ProductTile {
         let mut band = 0;
         let mut index_in_band = index;
@@ -157,7 +161,7 @@ impl Grid {
     }
 }
 
-/// Number of entries on and below the matrix diagonal.
+/// Returns how many entries of the block `rows` × `cols` lie on or below the matrix diagonal.
 pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     // `up_to` counts the entries in the rows before `end`, which form a triangle with full rows below it. It uses a
     // formula instead of a loop, because every replica computes this for every tile.
@@ -170,7 +174,8 @@ pub fn lower_entries(rows: &Range<u64>, cols: &Range<u64>) -> u64 {
     (up_to(rows.end) - up_to(rows.start)) as u64
 }
 
-/// Returns the number of entries in a tile that takes about a second, or fewer if CPUs would be idle.
+/// Returns how many entries a tile should have. That is as many as take about a second to compute, or fewer if there
+/// would be too few tiles to keep the CPUs busy.
 fn target_entries(product: &Product, cpus: u32) -> u64 {
     let total = product.shape().iter().product::<u64>();
     let entry_ps = product_entry_ps(product);

@@ -53,7 +53,7 @@ use view::MatrixView;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Blas;
 
-/// The body of a plan.
+/// The plan for one stage of a `blas` job: the tiles of a product, or one step of a Cholesky factorization.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 enum Stage {
     Product(Grid),
@@ -96,7 +96,8 @@ fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
     })
 }
 
-/// Returns what a `strict` job rejects about an operand, if anything.
+/// Returns the error for which a job with `strict` rejects an operand, if any: NaN or infinite entries, or a matrix
+/// that should be symmetric but is not.
 fn strict_fault(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
     match caveats::non_finite(name, view, blobs)? {
         None => caveats::asymmetry(name, view, blobs),

@@ -1,7 +1,7 @@
 //! The final check of a product.
 //!
-//! A full check of a tile reads its panels, so checking every tile of a large product would take a pass over the
-//! operands for each row and column of tiles. Instead, the hub checks the assembled output.
+//! A full check of a tile reads its rows of A and its columns of B, so checking every tile of a large product would
+//! take a pass over the operands for each row and column of tiles. Instead, the hub checks the assembled output.
 
 use super::freivalds::{self, Findings};
 use super::grid::Grid;
@@ -16,10 +16,10 @@ use forge_event::Runs;
 /// tile is proven wrong, all tiles from the same agent are recomputed.
 const SUSPECT_BANDS_MAX: usize = 16;
 
-/// Checks the array that the tiles of `grid` form.
+/// Checks the whole output that was assembled from the tiles of `grid`, with Freivalds' algorithm.
 ///
 /// # Errors
-/// `wrong_output`, with the tiles of some bands that have a wrong row, or if a blob cannot be read.
+/// `wrong_output` if some rows are wrong, with the tiles that may be at fault. Also fails if a blob cannot be read.
 pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findings, Fault> {
     let [matrices, rows, cols] = grid.product.shape().map(|end| 0..end);
     let mut is_wrong = vec![false; grid.band_lengths().count()];

@@ -8,7 +8,7 @@ use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// The products of an entry are summed in blocks of this many terms, and the blocks are then added in order. The
+/// The terms of each output entry are summed in blocks of this many, and the blocks are then added in order. The
 /// rounding error of a sum of `k` terms therefore grows with `SUM_TERMS + k / SUM_TERMS` instead of `k`.
 pub const SUM_TERMS: u64 = 4096;
 
@@ -50,7 +50,7 @@ impl Payload {
     }
 }
 
-/// A batch of `alpha·A·B + beta·C`.
+/// A matrix product to compute, `alpha·A·B + beta·C`, or a batch of such products.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Product {
     /// The type of the output.
@@ -59,7 +59,8 @@ pub struct Product {
     pub alpha: f64,
     /// The scalar β in α·A·B + β·C.
     pub beta: f64,
-    /// Terms per entry. 0 if `alpha` is 0, so that A and B are not read and their NaNs do not propagate.
+    /// The inner dimension, which is the number of terms per entry. It is 0 if `alpha` is 0, so that A and B are not
+    /// read and their NaNs do not propagate.
     pub inner: u64,
     pub a: MatrixView,
     pub b: MatrixView,
@@ -75,7 +76,8 @@ impl Product {
         [count, rows, cols]
     }
 
-    /// Turns `sums` into `RN(RN(alpha·sum) + RN(beta·c))`, given the same entries of C if it is used.
+    /// Replaces each of `sums` with `alpha·sum + beta·c`, rounding to nearest after each operation. `c` has the
+    /// corresponding entries of C, if C is used.
     pub fn scale(&self, sums: &mut [f64], c: Option<Vec<f64>>) {
         match c {
             None => sums.iter_mut().for_each(|sum| *sum *= self.alpha),

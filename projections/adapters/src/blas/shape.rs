@@ -10,7 +10,7 @@ use forge_contract::adapter::Blobs;
 use forge_event::{Digest, FailureCode};
 use forge_spec::faults::Faults;
 
-/// Maximum size of the output's entries, which is also the limit for an uploaded file.
+/// Maximum total size of the output array's data. It equals the limit for an uploaded file.
 const OUTPUT_BYTES_MAX: u64 = 64 << 30;
 
 /// A job's input matrices.
@@ -50,7 +50,8 @@ impl Operands {
         let [batch_size, rows, inner] = product.a.shape();
         let [b_batch_size, b_rows, cols] = product.b.shape();
         if b.is_some() && b_rows != inner {
-            let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
+            let detail =
+                format!("cannot multiply: A has {inner} columns, but B has {b_rows} rows, after any transposition");
             // Suggest a transposition if exactly one of the two would make the shapes fit.
             let fix = match (b_rows == rows, cols == inner && spec.op != Op::Gemv) {
                 (true, false) => format!("did you mean `transA={}`?", !spec.trans_a),

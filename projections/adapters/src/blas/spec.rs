@@ -50,7 +50,7 @@ pub struct Spec {
     pub trans_b: bool,
     /// The scalar α in α·A·B + β·C.
     pub alpha: f64,
-    /// See [`Spec::beta`].
+    /// The scalar β in α·A·B + β·C, if the client set it. [`Spec::beta`] applies the default.
     beta: Option<f64>,
     #[serde(rename = "A")]
     pub a: Digest,
@@ -95,12 +95,16 @@ impl Spec {
         };
         let is_cholesky = self.op == Op::Cholesky;
         let has_one_operand = is_cholesky || self.op == Op::Syrk;
-        reject_if("B", has_one_operand && self.b.is_some(), "A is its only factor");
-        reject_if("transB", (has_one_operand || self.op == Op::Gemv) && self.trans_b, "there is no B to transpose");
+        reject_if("B", has_one_operand && self.b.is_some(), "it takes no second matrix");
+        reject_if(
+            "transB",
+            (has_one_operand || self.op == Op::Gemv) && self.trans_b,
+            "there is no matrix B to transpose",
+        );
         reject_if("transA", is_cholesky && self.trans_a, "A is symmetric");
-        reject_if("alpha", is_cholesky && self.alpha != 1.0, "nothing is scaled");
-        reject_if("beta", is_cholesky && self.beta() != 0.0, "nothing is added");
-        reject_if("C", is_cholesky && self.c.is_some(), "nothing is added");
+        reject_if("alpha", is_cholesky && self.alpha != 1.0, "it has no product to scale");
+        reject_if("beta", is_cholesky && self.beta() != 0.0, "it has no matrix C to add");
+        reject_if("C", is_cholesky && self.c.is_some(), "it has no matrix C to add");
         if !has_one_operand && self.b.is_none() {
             let fix = "add `B=@b.npy`, or set `op=syrk` or `op=cholesky`, which take only A";
             faults.add("/spec/B", FailureCode::MissingField, format!("`B` is required for {op}"), fix);

@@ -1,8 +1,9 @@
-//! Checks a tile as it arrives, so that another agent computes it if it is wrong.
+//! Checks a tile (the block of the result matrix that one shard computes) when it arrives, so that another agent can
+//! compute the tile again if it is wrong.
 //!
 //! A few entries are recomputed bit for bit, which catches an agent whose tiles are mostly wrong, however slightly.
-//! [`super::freivalds`] finds errors in any entry, but reads the tile's panels, so a large product leaves it to
-//! [`super::output`].
+//! Freivalds' check ([`super::freivalds`]) finds an error in any entry, but has to read all the input rows and columns
+//! that the tile depends on. For a large product, that check is therefore left to [`super::output`].
 
 use super::freivalds::{self, Verdict};
 use super::gemm::{Gemm, ReferenceGemm, length, pieces};
@@ -16,26 +17,29 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
 
-/// The result is malformed, or belongs to another shard.
+/// Failed check: the result is malformed, or belongs to another shard.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The blob does not have the size of the tile.
+/// Failed check: the result's blob does not have the size of the tile that the shard was to compute.
 pub const CHECK_LENGTH: u32 = 1 << 1;
-/// A recomputed entry is not bit-identical.
+/// Failed check: an entry that the hub recomputed is not bit-identical to the agent's.
 pub const CHECK_BITS: u32 = 1 << 2;
-/// A factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and finite.
+/// Failed check: a Cholesky factor has a nonzero entry above the diagonal, or a diagonal entry that is not positive and
+/// finite.
 pub const CHECK_TRIANGLE: u32 = 1 << 3;
-/// A row fails Freivalds' check.
+/// Failed check: a row fails Freivalds' randomized test of a matrix product.
 pub const CHECK_RESIDUAL: u32 = 1 << 4;
 
-/// Side of the block that is recomputed in a product, and the number of entries recomputed in a factor.
+/// The side length of the square block that the hub recomputes to check a tile of a matrix product. Also the number of
+/// random entries that it recomputes in a tile of a Cholesky factor.
 const SAMPLE_SIDE: u64 = 4;
-/// On average, one block is recomputed per this many entries of a product, because a block costs up to two reads per
-/// term.
+/// The hub recomputes, on average, one small block for this many entries of a matrix product. It samples so rarely
+/// because a block costs up to two reads for each term of its dot products.
 const ENTRIES_PER_SAMPLE: u64 = 1 << 20;
 /// The minimum average number of blocks recomputed per product, regardless of its tiling.
 const SAMPLES_MIN: u64 = 8;
 
-/// Checks every row of a tile of a product, and a sample as [`sample`] does.
+/// Checks a tile of a matrix product: every row with Freivalds' test, and a random block bit for bit, as [`sample`]
+/// does. Returns a bit mask of the failed checks.
 ///
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
@@ -46,7 +50,8 @@ pub fn product(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Bl
     Ok(failed_checks)
 }
 
-/// Samples one of the `tile_count` tiles of a product, and returns a bit mask of the failed checks.
+/// Recomputes a small random block of a tile of a matrix product, and returns a bit mask of the failed checks. A small
+/// tile may be skipped, with a probability that depends on `tile_count`, the number of tiles in the product.
 ///
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.

@@ -14,10 +14,11 @@ use serde::{Deserialize, Serialize};
 const WINDOW_BYTES: u64 = 256 << 10;
 /// Reading across a gap of this size costs about as much as another system call.
 const GAP_BYTES_MAX: u64 = 2048;
-/// Maximum length of a [`Run`].
+/// Maximum number of entries in a [`Run`], the piece of a row or column that is decoded at a time.
 const RUN_ENTRIES_MAX: u64 = 4096;
 
-/// The storage layout of a batch of matrices, each of which is a sequence of contiguous *lines*.
+/// The storage layout of a batch of matrices in a blob. Each matrix is a sequence of contiguous *lines*, which are its
+/// rows or, in column-major order, its columns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MatrixView {
     pub blob: Digest,
@@ -29,7 +30,7 @@ pub struct MatrixView {
     lines: u64,
     /// Entries per line.
     line_length: u64,
-    /// Whether the lines are the columns.
+    /// Whether the matrices are stored column by column. If not, they are stored row by row.
     is_column_major: bool,
     /// Whether the upper triangle is read from the lower one.
     is_symmetric: bool,
@@ -71,7 +72,8 @@ impl MatrixView {
         MatrixView { is_symmetric: true, ..self }
     }
 
-    /// Returns the matrix as it is stored, if only its lower triangle is read.
+    /// For a view that mirrors the lower triangle (see `symmetric`), returns a view of the whole matrix as it is
+    /// stored. Returns `None` for any other view.
     pub fn both_triangles(self) -> Option<MatrixView> {
         if self.is_symmetric { Some(MatrixView { is_symmetric: false, ..self }) } else { None }
     }
@@ -106,7 +108,7 @@ pub struct Run<'a> {
 pub struct Reader {
     view: MatrixView,
     window: Vec<u8>,
-    /// The bytes of the blob that are in `window`.
+    /// The range of the blob's bytes that the buffer `window` currently holds.
     held: Range<u64>,
     values: Vec<f64>,
 }

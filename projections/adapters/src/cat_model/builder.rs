@@ -13,10 +13,10 @@ use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 
-/// Steps longer than this many hours produce a warning.
+/// A gap of more than this many hours between two points of a storm track produces a warning.
 const GAP_H: f64 = 12.0;
-/// A windless node that replaces the track of an unusable storm. The track cannot be dropped, because rates and the
-/// event loss table refer to tracks by their index.
+/// A track point without wind, which replaces the whole track of a storm whose position or intensity is missing. The
+/// track cannot be dropped, because rates and the event loss table refer to tracks by their index.
 const CALM: Node = Node { dt_h: 0.0, lat: 0.0, lon: 0.0, vmax_kn: 0.0, pcen: 1010.0, penv: 1010.0, rmax_nm: f64::NAN };
 
 /// A parser for one track file format.
@@ -36,16 +36,17 @@ pub trait FormatReader {
     }
 }
 
-/// The time of a node.
+/// The time of a point on a storm track, in either of the forms that track files use.
 #[derive(Clone, Copy, Debug)]
 pub enum Time {
-    /// Hours since the previous node.
+    /// Hours since the previous point of the track.
     Step(f64),
     /// Seconds since any fixed time.
     At(i64),
 }
 
-/// A row in compact form. All rows are kept, because the storms of a file may be interleaved.
+/// A row of a track file in compact form. All rows are kept in memory, because the rows of different storms may be
+/// interleaved.
 #[derive(Clone, Copy, Debug)]
 struct Record {
     storm: u32,
@@ -62,7 +63,7 @@ struct Storm {
     seconds: Option<i64>,
 }
 
-/// Memory per row, and per storm with its entry in the index.
+/// Memory needed for each row while a track file is parsed.
 pub const RECORD_BYTES: u64 = size_of::<Record>() as u64;
 /// Memory budgeted for each storm while tracks are parsed, in addition to its rows and its ID.
 pub const STORM_BYTES: u64 = 160;
@@ -81,7 +82,7 @@ pub struct Builder {
     storms: Vec<Storm>,
     /// Index of each storm by the digest of its ID, which may be as long as a row.
     ids: BTreeMap<Digest, usize>,
-    /// The ID of each storm as the ELT shows it, one per line.
+    /// The ID of each storm as the event loss table shows it, one per line.
     pub labels: String,
     /// Index and ID of the storm being parsed.
     current: (usize, String),
@@ -180,7 +181,8 @@ impl Builder {
         }
     }
 
-    /// Adds a node to the current track. The fields are those of [`Node`] after `dt_h`.
+    /// Adds a point to the current storm track. `fields` are the fields of [`Node`] that follow `dt_h`, with `None` for
+    /// a missing value.
     ///
     /// # Errors
     /// Fails with `not_ascending` or `too_many_nodes`.
@@ -212,10 +214,11 @@ impl Builder {
         Ok(())
     }
 
-    /// Returns the tracks in file order, each with the line on which it starts. An unusable storm is a single calm
-    /// node.
+    /// Returns the tracks in file order, each with the line on which it starts. The track of a storm without a usable
+    /// position or intensity is a single point without wind.
     ///
-    /// An item fails with `too_many_nodes`, or with `out_of_range` if a step is too long.
+    /// An item fails with `too_many_nodes` if the track has too many points, or with `out_of_range` if a time step is
+    /// too long.
     pub fn tracks(&mut self) -> impl Iterator<Item = Result<Track, Fault>> + '_ {
         self.records.sort_unstable_by_key(|record| (record.storm, record.seconds, record.line));
         let mut rest = &self.records[..];

@@ -1,4 +1,5 @@
-//! The exposure columns that the spec names, which choose each location's vulnerability curve and its group.
+//! Assigns each insured location a vulnerability curve and a group, from the columns of the exposure file that the spec
+//! names in `vulnerability_by` and `group_by`.
 
 use super::formats::Files;
 use super::header::{Header, normalized};
@@ -13,13 +14,15 @@ use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
 use forge_spec::faults::excerpt;
 
-/// Separates the values of a group's columns in its label. The table parser rejects files that contain it.
+/// Separates the values in a group's label, which consists of the group's value in each `group_by` column. No value
+/// contains this character, because the CSV parser rejects files that do.
 pub const SEPARATOR: &str = "\x1f";
-/// Maximum size of a group's label.
+/// Maximum size of the label of a group of locations, which consists of the group's values in the `group_by` columns.
 const LABEL_BYTES_MAX: usize = 512;
 
-/// Returns the maximum size of all labels of an exposure file of this size. A Latin-1 byte can become two in UTF-8, and
-/// a row may omit its last separators.
+/// Returns an upper bound on the total size of the group labels (the values in the `group_by` columns) in an exposure
+/// file of this size. The labels can be larger than the file, because a Latin-1 byte can become two in UTF-8, and a row
+/// may omit its last separators.
 pub fn labels_bytes_max(files: &Files, file_bytes: u64) -> u64 {
     if files.group_by.is_empty() { 0 } else { (4 * file_bytes).min(128 << 20) }
 }
@@ -33,7 +36,8 @@ pub struct Classes<'a> {
     group_columns: Vec<usize>,
     /// The number of each group, by the digest of its label. Groups are numbered in order of appearance.
     groups: BTreeMap<Digest, u32>,
-    /// The names of the groups' columns and then each group's label, each followed by [`END`]. Empty without groups.
+    /// The names of the `group_by` columns, and then each group's values in those columns (its label). Each entry is
+    /// followed by [`END`]. Empty if the spec has no `group_by`.
     pub labels: String,
     labels_bytes_max: usize,
 }
@@ -67,7 +71,7 @@ impl<'a> Classes<'a> {
         Ok(classes)
     }
 
-    /// Returns the columns that are read.
+    /// Returns the indexes of the exposure columns that choose a location's group and vulnerability curve.
     pub fn used(&self) -> Vec<usize> {
         self.group_columns.iter().copied().chain(self.curve_column).collect()
     }
@@ -87,12 +91,16 @@ impl<'a> Classes<'a> {
             warnings.count(FailureCode::MissingValue, what, format_args!("on line {}", row.line));
             return Ok(0);
         }
-        let detail =
-            format!("`{}` is `{}`, which is not a key of `vulnerabilities`", header.given(column), excerpt(name));
+        let detail = format!(
+            "`{}` is `{}`, which is not a key of `vulnerabilities` in the job spec",
+            header.given(column),
+            excerpt(name)
+        );
         Err(fault(row.line, FailureCode::UnknownValue, &detail))
     }
 
-    /// Returns the number of a row's group, which is 0 without groups.
+    /// Returns the number of the group that a row's `group_by` columns put it in. Returns 0 if the spec has no
+    /// `group_by`.
     ///
     /// # Errors
     /// Fails with `out_of_range` if the labels are too long.
@@ -117,7 +125,8 @@ impl<'a> Classes<'a> {
     fn add_label(&mut self, label: &str, line: u64) -> Result<(), Fault> {
         if label.len() > LABEL_BYTES_MAX || self.labels.len() + label.len() >= self.labels_bytes_max {
             let detail = format!(
-                "the values in `group_by` exceed {LABEL_BYTES_MAX} bytes for one group, or {} for all",
+                "the values in the `group_by` columns exceed {LABEL_BYTES_MAX} bytes for one group, or {} for all \
+                 groups together",
                 self.labels_bytes_max
             );
             return Err(fault(line, FailureCode::OutOfRange, &detail));

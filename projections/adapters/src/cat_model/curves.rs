@@ -1,4 +1,6 @@
-//! Exceedance curves: OEP and exceedance frequency from the ELT, and AEP and TVaR from simulated years.
+//! Exceedance curves, which give the loss for each return period. The occurrence exceedance probability (OEP) and the
+//! exceedance frequency come from the event loss table. The aggregate exceedance probability (AEP) and the tail value
+//! at risk (TVaR) come from simulated years.
 
 use super::ensemble::Ensemble;
 use crate::exact_sum::{Sum, total};
@@ -7,7 +9,8 @@ use alloc::vec::Vec;
 use core::cmp::Ordering;
 use forge_spec::results::report::Z_95;
 
-/// Number of batches for the batch-means standard error of TVaR.
+/// Number of batches into which the simulated years are split. The standard error of the tail value at risk (TVaR) is
+/// estimated from how much it varies between the batches.
 pub const BATCHES: usize = 10;
 /// Number of events between stored prefix sums.
 const PREFIX_STRIDE: usize = 4096;
@@ -80,8 +83,8 @@ impl Exceedance {
         self.smallest(|rate| 1.0 - core_math::exp(-rate) <= 1.0 / period)
     }
 
-    /// Returns a loss that is exceeded at the annual `rate`, with its confidence interval. Its bounds are the losses at
-    /// the ends of the interval for that rate.
+    /// Returns `loss`, which is exceeded at the annual `rate`, together with its 95% confidence interval. The bounds
+    /// are found by computing a confidence interval for `rate`, and looking up the loss at each end of it.
     pub fn interval(&self, loss: f64, rate: f64, ensemble: &Ensemble<'_>) -> Interval {
         let margin = Z_95 * ensemble.standard_error(|event| exceeds(event, loss));
         if margin == 0.0 || rate.is_infinite() {
@@ -153,8 +156,9 @@ impl Annual {
 
     /// Returns the aggregate annual (AEP) loss for a return period.
     ///
-    /// The interval is based on order statistics. Their ranks allow for both the simulated years and the perturbed tracks.
-    /// As in [`Exceedance::interval`], the lower bound allows for one more event, which has the rate `event_rate`.
+    /// The confidence interval is based on order statistics, whose ranks allow for the sampling error of both the
+    /// simulated years and the perturbed tracks. As in [`Exceedance::interval`], the lower bound allows for one more
+    /// event, which has the rate `event_rate`.
     pub fn loss(&self, period: f64, event_rate: f64, ensemble: &Ensemble<'_>) -> Interval {
         let loss = quantile(&self.sorted, period);
         let count = self.sorted.len();
@@ -190,8 +194,9 @@ impl Annual {
         (self.totals[above] - above as f64 * threshold) / self.sorted.len() as f64
     }
 
-    /// Returns the TVaR, the mean loss of the worst `1/period` of years, and its standard error. The years' part of
-    /// that comes from batch means.
+    /// Returns the tail value at risk (TVaR), which is the mean loss of the worst `1/period` of years, and its standard
+    /// error. The error combines that of the perturbed tracks with that of the simulated years, which is estimated from
+    /// the spread between batches of years.
     ///
     /// The standard error is NaN if a batch has fewer than `period` years.
     pub fn tail(&self, period: f64, ensemble: &Ensemble<'_>) -> (f64, f64) {

@@ -22,13 +22,16 @@ use forge_spec::results::{Document, Float};
 /// If the tracks span at least this many years, a much larger `years` in the spec produces a warning.
 const SPAN_YEARS_MIN: f64 = 10.0;
 
-/// With fewer perturbed storms that cause a loss, their spread is itself too uncertain.
+/// The result has a warning if fewer perturbed storms than this cause a loss, because the standard errors are then
+/// unreliable.
 const PERTURBED_LOSSES_RELIABLE_MIN: u64 = 20;
-/// The model has no coastline, so it cannot tell which members this affects.
+/// The warning that perturbed storms keep their intensity over land. The model has no coastline, so it cannot tell
+/// which storms are affected, and warns whenever any perturbed storm causes a loss.
 const NO_DECAY: &str = "perturbed storms do not weaken over land: they keep the original's intensity wherever they go, \
                         which can overstate inland losses; a catalogue such as STORM with `members=0` includes the decay";
 
-/// The losses of one financial perspective, in cell order.
+/// The loss of each event and of each simulated year, in order. The losses are either all gross (after deductibles and
+/// limits) or all ground-up (before them).
 struct Perspective {
     events: Vec<f64>,
     years: Vec<f64>,
@@ -163,8 +166,9 @@ fn losses(
         let Some(annual) = &annual else { continue };
         let mut aep = annual.loss(return_period, curve.event_rate(oep.loss), ensemble);
         let (loss, mut stderr) = annual.tail(return_period, ensemble);
-        // However many years are simulated, they cannot show the events that too small an ensemble lacks. The
-        // OEP's lower bound still holds, because a year's total is at least its largest event.
+        // Without an upper bound for the OEP, there are too few perturbed storms, and simulating more years cannot make
+        // up for the missing events. The OEP's lower bound still holds for the AEP, because a year's total is at least
+        // its largest event.
         if oep.high.is_infinite() {
             aep.low = aep.low.min(oep.low);
             aep.high = f64::INFINITY;
@@ -206,7 +210,8 @@ fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
     }
 }
 
-/// Warns of parts of the vulnerability curve and of return periods that the job does not cover.
+/// Returns warnings if the wind threshold cuts off part of the vulnerability curve, or if there are too few events or
+/// simulated years for the requested return periods.
 fn range_warnings(spec: &Spec, gross: &Losses, rate_of_largest: Option<f64>) -> Vec<String> {
     let mut warnings = Vec::new();
     let ignored_damage = spec.ratio_max(spec.wind_threshold);

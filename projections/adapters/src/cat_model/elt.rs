@@ -14,7 +14,7 @@ pub const ROW_BYTES: usize = 36;
 /// The CSV header line.
 pub const HEADER: &str = "track,member,loss,loss_bits,max_wind,max_wind_bits,points_hit,rate,ground_up_loss,storm_id\n";
 
-/// One event of the ELT.
+/// One row of the event loss table: the losses that a single simulated storm causes.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Row {
     /// Index of the track in the input file.

@@ -10,7 +10,8 @@ use super::spec::Spec;
 use crate::exact_sum::total;
 use alloc::vec::Vec;
 
-/// The losses of all events, in cell order.
+/// The loss of every event of a job, ordered by track and then by perturbed copy. Their spread gives the sampling error
+/// of the job's statistics.
 #[derive(Clone, Copy, Debug)]
 pub struct Ensemble<'a> {
     pub spec: &'a Spec,
@@ -44,7 +45,8 @@ impl Ensemble<'_> {
     }
 }
 
-/// Returns the sample variance. A single draw has none, so its square stands in, which errs on the high side.
+/// Returns the sample variance. That is undefined for a single draw, so the square of the draw is returned instead,
+/// which tends to overestimate the variance.
 fn variance(draws: &[f64]) -> f64 {
     if let [draw] = draws {
         return draw * draw;

@@ -49,7 +49,7 @@ fn is_term(column: &str) -> bool {
     TERMS.iter().any(|part| column.contains(part))
 }
 
-/// An exposure point.
+/// A point of the exposure: an insured location, with its position and value.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Point {
     /// Degrees north.
@@ -58,11 +58,12 @@ pub struct Point {
     pub lon: f64,
     /// Non-negative insured value.
     pub value: f64,
-    /// Number of [`Step`]s; 0 without policy terms.
+    /// Number of [`Step`]s in the location's policy terms, each of which applies a deductible, limit or share. 0 if the
+    /// location has no terms.
     pub steps: u8,
-    /// The position of its vulnerability curve among [`Spec::curves`](super::spec::Spec::curves).
+    /// The index of the location's vulnerability curve in [`Spec::curves`](super::spec::Spec::curves).
     pub curve: u8,
-    /// The number of its group; 0 without groups.
+    /// The number of the group that the `group_by` columns put the location in, or 0 if the spec has no `group_by`.
     pub group: u32,
 }
 
@@ -85,18 +86,19 @@ pub fn split(leaves: usize) -> usize {
     leaves / 2
 }
 
-/// A parsed row.
+/// A parsed row of the exposure file.
 #[derive(Clone, Copy, Debug)]
 pub struct Location {
     pub point: Point,
     pub line: u32,
     first_step: u32,
-    /// A hash of OED's portfolio, account and location number, or the line number.
+    /// Identifies the rows that describe the same location. It is a hash of the portfolio, account and location numbers
+    /// of an Open Exposure Data (OED) file, or the line number if the row has no location number.
     key: u64,
     scope: Scope,
 }
 
-/// Returns the maximum number of locations and of steps in a file of this size.
+/// Returns the maximum number of locations, and of steps of policy terms, in an exposure file of this size.
 pub fn counts_max(file_bytes: u64) -> (u64, u64) {
     ((file_bytes / 6 + 1).min(POINTS_MAX as u64), (file_bytes / 2 + 1).min(STEPS_MAX as u64))
 }
@@ -107,7 +109,7 @@ pub struct Exposure {
     pub locations: Vec<Location>,
     steps: Vec<Step>,
     pub total_value: f64,
-    /// See [`Classes::labels`].
+    /// The names of the `group_by` columns, and then each group's values in them. See [`Classes::labels`].
     pub labels: String,
     pub warnings: Warnings,
 }
@@ -228,13 +230,16 @@ struct Reader<'a> {
     lon: usize,
     terms: terms::Columns,
     classes: Classes<'a>,
-    /// The columns that together identify an OED location.
+    /// The columns that together identify a location in an Open Exposure Data (OED) file. Empty if the file has no
+    /// location numbers.
     key: Vec<usize>,
-    /// The perils that are covered, and those to which the row's terms apply.
+    /// The columns `LocPerilsCovered` and `LocPeril`, if the file has them. They list the perils that are insured, and
+    /// the perils to which the row's terms apply.
     perils: [Option<usize>; 2],
     currency: Option<usize>,
     first_currency: String,
-    /// The other columns, and whether each has had a value other than 0.
+    /// The columns that the model does not read, each with whether a row has had a value other than 0 in it. Such a
+    /// column gets a warning.
     ignored: Vec<(usize, bool)>,
     steps: Vec<Step>,
 }
@@ -321,7 +326,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Returns a hash of the columns that identify an OED location, or the line number if there is no location number.
+    /// Returns a key that is the same for all rows of one location: a hash of its portfolio, account and location
+    /// numbers, or the line number if the row has no location number.
     fn key(&self, row: &Row<'_>) -> u64 {
         if self.key.first().is_none_or(|column| row.field(*column).is_empty()) {
             return row.line;

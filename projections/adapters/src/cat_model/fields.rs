@@ -38,7 +38,8 @@ pub fn describe() -> Kind {
             "kind",
             Type::Enum(&["analytic"]),
             "analytic",
-            "Sigmoidal damage function of Emanuel (2011). Implied unless `v` or `mdr` is given.",
+            "Selects the sigmoidal damage function of Emanuel (2011). This is the default unless `v` or `mdr` is \
+             given.",
         ),
         with_default("v_threshold", between(0.0, 200.0), 25.7, "Wind speed below which there is no damage.")
             .unit("m/s"),
@@ -55,7 +56,8 @@ pub fn describe() -> Kind {
             "kind",
             Type::Enum(&["table"]),
             "table",
-            "Piecewise linear curve, constant beyond its end points. Implied by `v` and `mdr`.",
+            "Selects a piecewise linear curve that is constant beyond its end points. This is the default if `v` or \
+             `mdr` is given.",
         ),
         required("v", list(between(0.0, 1000.0), 1..=TABLE_MAX), "1-minute sustained wind speeds, in ascending order.")
             .unit("m/s"),
@@ -81,9 +83,13 @@ pub fn describe() -> Kind {
                 json!({}),
                 "The track file's own column names, as in `tracks_columns.vmax_ms=Wind`. The keys are `track` (the storm ID), `lat`, `lon`, `year`, `basin`, `node`; one of `time`, `dt_h`, `step_1h`, `step_3h` and `step_6h`; and `vmax`, `pcen`, `penv` and `rmax`, each with its unit.",
             ),
-            required("exposure", Type::Blob, "Exposure file: an OED location file, or CSV with the columns `lat,lon,value` and optionally `deductible,limit`."),
-            with_default("group_by", list(Type::String, 0..=GROUP_COLUMNS_MAX), json!([]), "Exposure columns by whose values to break down the AAL, such as `State`, or `AccNumber,LocNumber` for single locations."),
-            with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from each input track. They keep its intensity, even over land."),
+            required("exposure", Type::Blob, "The insured locations: an Open Exposure Data (OED) location file, or CSV \
+                with the columns `lat,lon,value` and optionally `deductible,limit`."),
+            with_default("group_by", list(Type::String, 0..=GROUP_COLUMNS_MAX), json!([]), "Columns of the exposure \
+                file by which to break down the average annual loss (AAL), such as `State`, or `AccNumber,LocNumber` \
+                for single locations."),
+            with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from \
+                each input track. They keep the input track's intensity, even over land."),
             with_default("include_original", Type::Boolean, true, "Include the unperturbed tracks in the event set."),
             with_default("perturb", Type::Object(perturb), json!({}), "Random walk parameters for the synthetic tracks."),
             optional(
@@ -105,17 +111,20 @@ pub fn describe() -> Kind {
                 json!({"kind": "analytic"}),
                 "Vulnerability curve: mean damage ratio as a function of the 1-minute sustained wind. The default is Emanuel's curve for the United States.",
             ),
-            optional("vulnerability_by", Type::String, "Exposure column that chooses each location's curve from `vulnerabilities`. Where it is blank, `vulnerability` applies."),
+            optional("vulnerability_by", Type::String, "Column of the exposure file that chooses each location's curve \
+                from `vulnerabilities`. Where the column is blank, `vulnerability` applies."),
             with_default(
                 "vulnerabilities",
                 Type::Map(Box::new(curves)),
                 json!({}),
-                "A curve like `vulnerability` for each value of that column, as in `vulnerabilities.wood.v_half=60`.",
+                "A curve like `vulnerability` for each value of the `vulnerability_by` column, as in \
+                 `vulnerabilities.wood.v_half=60`.",
             ),
             optional(
                 "years",
                 between(0.001, 1e9),
-                "Length of the record or catalogue. Each track gets an annual rate of 1/`years`. If this and `rates` are omitted, it is the number of years that the tracks span, or 1 if they have no dates.",
+                "Number of years that the track file represents. Each track gets an annual rate of 1/`years`. If this \
+                 and `rates` are omitted, it is the number of years that the tracks span, or 1 if they have no dates.",
             )
             .unit("years"),
             optional(
@@ -127,7 +136,8 @@ pub fn describe() -> Kind {
             optional(
                 "years_simulated",
                 Type::Integer(1..=YEARS_MAX),
-                "Number of years to simulate for `aep` and `tvar`. If omitted, they are not computed.",
+                "Number of years to simulate for the annual loss curve (`aep`) and the tail value at risk (`tvar`). If \
+                 omitted, neither is computed.",
             )
             .unit("years"),
             with_default("return_periods", list(between(1.0, PERIOD_MAX), 0..=PERIODS_MAX), json!([10, 25, 50, 100, 250]), "Return periods to report, in ascending order.").unit("years"),

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 /// Format version. Covers both the encodings and the model's arithmetic.
 pub const FORMAT: u8 = 1;
 
-/// Maximum number of cells per shard.
+/// Maximum number of cells (events or simulated years) per shard.
 pub const SHARD_CELLS_MAX: u64 = 1 << 18;
 
 /// Maximum total annual event rate. Much higher, and the Poisson probability of zero events underflows.
@@ -67,7 +67,8 @@ impl Files {
     }
 }
 
-/// The encoded tracks; see [`tracks`](super::tracks).
+/// Describes the blob of encoded storm tracks: its digest, and how many tracks and track points (`nodes`) it holds. See
+/// [`tracks`](super::tracks) for the layout.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TrackBlob {
     pub blob: Digest,
@@ -78,7 +79,7 @@ pub struct TrackBlob {
 }
 
 impl TrackBlob {
-    /// Returns the offset of the index.
+    /// Returns the byte offset of the blob's index, which says where each track ends.
     pub fn index_start(&self) -> u64 {
         u64::from(self.nodes) * NODE_BYTES as u64
     }
@@ -94,19 +95,21 @@ impl TrackBlob {
     }
 }
 
-/// The encoded exposure; see [`exposure`](super::exposure).
+/// Describes the blob of encoded insured locations and their policy terms. See [`exposure`](super::exposure) for the
+/// layout.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ExposureBlob {
     pub blob: Digest,
     pub points: u32,
-    /// Number of steps of policy terms. Without any, gross and ground-up losses are equal.
+    /// Total number of steps of policy terms, each of which applies a deductible, limit or share to a location. If
+    /// there are none, gross and ground-up losses are equal.
     pub steps: u32,
-    /// Correctly rounded total value.
+    /// The total insured value of all locations, correctly rounded.
     pub total_value: f64,
 }
 
 impl ExposureBlob {
-    /// Returns the offset of the steps.
+    /// Returns the byte offset of the policy terms, which follow the locations in the blob.
     pub fn steps_start(&self) -> u64 {
         u64::from(self.points) * POINT_BYTES as u64
     }
@@ -117,18 +120,18 @@ impl ExposureBlob {
     }
 }
 
-/// What the cost of the events depends on, summed over the tracks.
+/// Counts from which the run time of the events is estimated, summed over all storm tracks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Work {
-    /// Nodes after resampling.
+    /// Number of track points after the tracks have been resampled in time.
     pub nodes: u64,
-    /// Time steps that have exposure within reach.
+    /// Number of time steps at which a storm is close enough to affect some insured location.
     pub near_steps: u64,
-    /// Pairs of a time step and a point within its reach.
+    /// Number of pairs of a time step and an insured location that the storm is then close enough to affect.
     pub pairs: u64,
 }
 
-/// The outcome of parsing both files, and the result of the shard that does it.
+/// The outcome of parsing the track file and the exposure file. If a shard parses them, this is the shard's result.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Parsed {
     pub tracks: TrackBlob,
@@ -136,11 +139,12 @@ pub struct Parsed {
     /// The first and last year in which a storm starts, if the file says.
     pub years: Option<(i32, i32)>,
     pub work: Work,
-    /// The largest number of nodes in a resampled track.
+    /// The largest number of points in any track after resampling.
     pub track_nodes_max: u64,
-    /// `None` if there are no warnings.
+    /// The blob with the warnings about the two files, or `None` if there are no warnings.
     pub warnings: Option<Texts>,
-    /// The names of the groups' columns, and then the label of each group. `None` without `group_by`.
+    /// The blob with the names of the `group_by` columns, and then each group's values in them. `None` without
+    /// `group_by`.
     pub labels: Option<Texts>,
 }
 
@@ -150,7 +154,7 @@ impl Parsed {
         [self.tracks.blob, self.exposure.blob].into_iter().chain(self.texts().map(|texts| texts.blob)).collect()
     }
 
-    /// Returns the blobs of texts.
+    /// Returns the blobs that hold the warnings and the group labels, if there are any.
     pub fn texts(&self) -> impl Iterator<Item = Texts> {
         self.warnings.into_iter().chain(self.labels)
     }
@@ -164,39 +168,41 @@ impl Parsed {
 /// Random walk parameters for synthetic tracks.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Perturb {
-    /// Maximum shift of the first node along each axis, in degrees.
+    /// Maximum shift of a track's first point along each axis, in degrees.
     pub max_shift_ini: f64,
-    /// Maximum relative change in step length.
+    /// Maximum relative change in the distance that the storm travels per time step.
     pub max_dspeed_rel: f64,
     /// Maximum heading change, in radians per hour.
     pub max_ddirection: f64,
-    /// Autocorrelation at a lag of one hour.
+    /// Autocorrelation of the speed perturbation at a lag of one hour.
     pub autocorr_dspeed: f64,
     pub autocorr_ddirection: f64,
 }
 
-/// Model parameters for the ELT stage.
+/// Model parameters for the stage that computes the event loss table.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Hazard {
     pub wind: Wind,
-    /// The wind speed threshold, in m/s.
+    /// Wind speeds below this threshold, in m/s, are ignored.
     pub threshold: f64,
-    /// See [`Spec::curves`].
+    /// The default vulnerability curve, and then the named ones. See [`Spec::curves`].
     pub curves: Vec<Vulnerability>,
-    /// See [`Spec::dt_h`].
+    /// The time step, in hours, that tracks are resampled to. See [`Spec::dt_h`].
     pub dt_h: Option<f64>,
-    /// `None` if there are no perturbed members.
+    /// How tracks are randomly perturbed, or `None` if the job uses only the original tracks.
     pub perturb: Option<Perturb>,
     pub seed: u64,
     pub stream: u64,
 }
 
-/// Maps cell numbers to `(track, member)` pairs.
+/// Numbers the events of a job. Maps each cell number to a `(track, member)` pair, where member 0 is the original track
+/// and higher members are its perturbed copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grid {
     pub tracks: u32,
     pub cells_per_track: u64,
-    /// 0 if the original track is included, otherwise 1.
+    /// The member number of each track's first event: 0 if the original track is included, and otherwise 1, which is
+    /// its first perturbed copy.
     pub first_member: u32,
 }
 
@@ -212,7 +218,8 @@ impl Grid {
         u64::from(self.tracks) * self.cells_per_track
     }
 
-    /// Returns the track and member of a cell.
+    /// Returns the track that a cell (an event) belongs to, and its member number, which is 0 for the original track
+    /// and higher for a perturbed copy.
     pub fn cell(self, cell: u64) -> (u32, u32) {
         ((cell / self.cells_per_track) as u32, (cell % self.cells_per_track) as u32 + self.first_member)
     }
@@ -221,13 +228,15 @@ impl Grid {
 /// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// Parses files that are too large for the hub, in a single shard. The sizes are those of the tracks and exposure.
+    /// Parses input files that are too large for the hub to parse, in a single shard. `file_bytes` has the sizes of the
+    /// track file and the exposure file.
     Parse { files: Files, file_bytes: [u64; 2] },
-    /// Computes the ELT.
+    /// Computes the event loss table, which has the loss of every storm.
     Events(Events),
-    /// Simulates years from the ELT.
+    /// Simulates years by drawing events from the event loss table.
     Years(Years),
-    /// A range of cells from another stage, used to resume a shard. Has a single shard, 0.
+    /// A range of cells (events or years) of another stage, used to resume a shard from a checkpoint. This plan has a
+    /// single shard, with index 0.
     Part { of: Box<Stage>, first: u64, count: u64 },
 }
 
@@ -262,7 +271,7 @@ pub struct Events {
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Years {
     pub shards: EqualShards,
-    /// The events that cause a loss; see [`EVENT_BYTES`].
+    /// The blob that lists the events that cause a loss; see [`EVENT_BYTES`].
     pub events: Digest,
     pub event_count: u64,
     /// The total annual rate of the events that cause a loss.

@@ -1,4 +1,4 @@
-//! Fills in missing positions, pressures and wind speeds in best tracks.
+//! Fills in missing positions, pressures and wind speeds in observed storm tracks ("best tracks").
 //!
 //! This follows CLIMADA's `TCTracks.from_ibtracs_netcdf` with `estimate_missing`. Interior gaps are interpolated
 //! linearly in time. Elsewhere, pressure and wind are estimated from each other with the Atkinson-Holliday relation
@@ -107,7 +107,8 @@ fn same(difference: f64) -> f64 {
     difference
 }
 
-/// Interpolates a field linearly in time. Returns the line numbers of the nodes it filled.
+/// Fills the gaps in one field of a track by linear interpolation in time. Returns the line numbers of the track points
+/// that it filled.
 fn interpolate(
     parsed: &mut [ParsedNode],
     field: fn(&mut Node) -> &mut f64,
@@ -138,7 +139,8 @@ fn interpolate(
     filled
 }
 
-/// Removes matching nodes, carrying their time steps over to the next node. Returns their line numbers.
+/// Removes the track points that match `should_remove`, and adds their time steps to the next remaining point. Returns
+/// the line numbers of the removed points.
 fn remove_nodes(parsed: &mut Vec<ParsedNode>, should_remove: fn(&Node) -> bool) -> Vec<u64> {
     let mut removed = Vec::new();
     let mut carried_hours = 0.0;

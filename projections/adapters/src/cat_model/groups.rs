@@ -1,10 +1,10 @@
 //! The average annual loss (AAL) of each group of locations.
 //!
-//! A shard of events appends [`Record`]s to its rows, one for each group that its events damage. They hold integers, so
-//! their sums do not depend on the sharding.
+//! A shard of events appends [`Record`]s to its rows of the event loss table, one for each group that its events
+//! damage. The records hold integers, so their sums do not depend on how the events are split into shards.
 //!
 //! The variance is estimated from the differences between successive events of a track. Unlike deviations from the
-//! track's mean, those need only one event from outside the shard.
+//! track's mean, these differences need only one event from outside the shard.
 //!
 //! Source: J. von Neumann et al., "The mean square successive difference", Ann. Math. Stat. 12 (1941) 153.
 
@@ -27,25 +27,29 @@ use serde::{Deserialize, Serialize};
 
 /// Size of an encoded [`Record`].
 pub const RECORD_BYTES: usize = 68;
-/// No event adds more units than this to the AAL, so the sum over the most events that a job can have fits a `u128`.
+/// The most that one event can add to a group's average annual loss, which is summed as an integer number of
+/// `Grouping::unit`s. With this limit, the sum over all events of the largest job fits a `u128`.
 pub const EVENT_UNITS_MAX: f64 = (1u128 << 105) as f64;
-/// Number of groups that the document lists.
+/// Number of groups of locations that the result document lists. It lists those with the largest average annual loss.
 const LISTED_MAX: usize = 10;
-/// Number of lines or weights that are stored at a time.
+/// Number of CSV lines, or of track weights, that are written to a blob at a time.
 const PIECE_ITEMS: usize = 1024;
 
-/// How the shards of events count losses by group.
+/// What shards need to add up losses for each group of locations. They add integers, so that the totals do not depend
+/// on how the job is split into shards.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Grouping {
     pub groups: u32,
     /// The annual loss that the integer 1 stands for. It is a power of two, so scaling by it is exact.
     pub unit: f64,
-    /// For each track, the annual rate of its events divided by `unit`, as a little-endian float.
+    /// A blob with a little-endian float for each track: the annual rate of each of its events, divided by `unit`.
+    /// Multiplying an event's loss by this weight gives its contribution to the average annual loss.
     pub weights: Digest,
 }
 
 impl Grouping {
-    /// Chooses the unit, and stores the weights. `labels` are the column names and then the label of each group.
+    /// Chooses the unit in which losses are summed as integers, and stores each track's weight (its event rate divided
+    /// by that unit) in a blob. `labels` holds the `group_by` column names and then the label of each group.
     ///
     /// # Errors
     /// Fails if the blob cannot be written.
@@ -66,7 +70,8 @@ impl Grouping {
         Ok(Grouping { groups: labels.count - 1, unit, weights })
     }
 
-    /// Reads the weights of a range of tracks.
+    /// Reads the weights of a range of tracks. A track's weight is the annual rate of each of its events, divided by
+    /// `unit`.
     ///
     /// # Errors
     /// Fails if the blob cannot be read.
@@ -77,17 +82,20 @@ impl Grouping {
     }
 }
 
-/// A group's sums over some events. Each pair has the gross and then the ground-up figure.
+/// The loss sums of one group of locations over some events. Each pair has the gross figure (after policy terms) and
+/// then the ground-up figure (before them).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sums {
-    /// The AAL, in [`Grouping::unit`]s.
+    /// The average annual loss, as a multiple of [`Grouping::unit`].
     pub aal: [u128; 2],
-    /// The squared differences between what successive events add to `aal`, divided by [`EVENT_UNITS_MAX`].
+    /// The sum of squared differences between the contributions of successive events to `aal`, divided by
+    /// [`EVENT_UNITS_MAX`]. The standard error is estimated from this sum.
     pub squares: [u128; 2],
 }
 
 impl Sums {
-    /// Adds the sums over other events. Only a dishonest result can reach the limit of the integers.
+    /// Adds the sums over other events. The addition saturates, although only a dishonest result can be large enough
+    /// for that.
     pub fn add(&mut self, other: &Sums) {
         for perspective in 0..2 {
             self.aal[perspective] = self.aal[perspective].saturating_add(other.aal[perspective]);
@@ -96,7 +104,7 @@ impl Sums {
     }
 }
 
-/// A group's sums over the events of one shard.
+/// The loss sums of one group of locations over the events of one shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Record {
     pub group: u32,
@@ -118,7 +126,8 @@ impl Record {
     }
 }
 
-/// Calls `on_record` for each record that follows the rows of a shard's result.
+/// Calls `on_record` with each group's loss sums in a shard's result. In the result's blob, these records follow the
+/// rows of the event loss table.
 ///
 /// # Errors
 /// Fails if the blob cannot be read.
@@ -131,7 +140,8 @@ pub fn each_record(part: ShardResult, blobs: &dyn Blobs, mut on_record: impl FnM
     Ok(())
 }
 
-/// Stores the table of all groups, and adds it and the largest groups to a job's result.
+/// Stores a CSV file with the average annual loss of every group of locations. Adds that file, and the groups with the
+/// largest losses, to the job's result.
 ///
 /// # Errors
 /// Fails if a blob cannot be read or written.
@@ -192,7 +202,8 @@ fn write_label(label: &str, out: &mut String) {
     }
 }
 
-/// Returns the standard error of a group's AAL in [`Grouping::unit`]s, or NaN without perturbed tracks.
+/// Returns the standard error of a group's average annual loss as a multiple of [`Grouping::unit`], or NaN if the job
+/// has no perturbed tracks.
 fn standard_error(spec: &Spec, squares: u128) -> f64 {
     if spec.members == 0 {
         return f64::NAN;
@@ -215,8 +226,8 @@ fn largest(values: &[f64], count: usize) -> Vec<usize> {
 
 /// Makes the correctly rounded sum of `parts` equal `whole`, from which it differs by rounding errors.
 ///
-/// The largest part absorbs the difference. If that leaves the sum halfway between two floats, the second largest, which
-/// has finer steps, settles it.
+/// The largest part is adjusted to absorb the difference. If that leaves the sum halfway between two floats, the second
+/// largest part is adjusted too, because a smaller float can change in finer steps.
 fn reconcile(parts: &mut [f64], whole: f64) {
     for position in largest(parts, 2) {
         if total(parts.iter().copied()) == whole {

@@ -21,7 +21,8 @@ pub struct Header {
     shown: Vec<String>,
     /// The column names in [`normalized`] form.
     names: Vec<String>,
-    /// The columns that were renamed, which take precedence over the others.
+    /// The indexes of the columns that were renamed, as by the spec's `tracks_columns`. When a column is looked up,
+    /// these take precedence over the others.
     renamed: Vec<usize>,
 }
 
@@ -82,7 +83,8 @@ impl Header {
         format!("`{}`{}", names.join("`, `"), if more > 0 { format!(" and {more} more") } else { String::new() })
     }
 
-    /// Warns about the named columns of a track table, unless `is_known` accepts their index and normalized name.
+    /// Warns that columns of a track file are ignored. The warning lists every column that has a name, except those for
+    /// which `is_known` returns true, given the column's index and normalized name.
     pub fn report_unknown(&self, warnings: &mut Warnings, is_known: impl Fn(usize, &str) -> bool) {
         let unknown = self.names.iter().enumerate().filter(|(at, name)| !name.is_empty() && !is_known(*at, name));
         let unknown = Vec::from_iter(unknown.map(|(at, _)| at));

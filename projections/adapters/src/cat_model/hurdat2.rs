@@ -1,8 +1,8 @@
 //! Parser for HURDAT2, the National Hurricane Center's best track format.
 //!
-//! Each storm has a header line (`AL041992, ANDREW, 66,`) followed by one line per node
-//! (`19920816, 1800,  , TD, 10.8N,  35.5W,  25, 1010, …`). The 21st field is the radius of maximum wind. The format has
-//! no environmental pressure, so we use 1010 hPa, which is typical for the basins it covers.
+//! Each storm has a header line (`AL041992, ANDREW, 66,`) followed by one line per track point (`19920816, 1800,  , TD,
+//! 10.8N,  35.5W,  25, 1010, …`). The 21st field is the radius of maximum wind. The format has no environmental
+//! pressure, so we use 1010 hPa, which is typical for the basins it covers.
 
 use super::builder::{Builder, FormatReader, Time};
 use super::table::{Row, fault};
@@ -16,12 +16,12 @@ const PENV: f64 = 1010.0;
 const FIELDS_MIN: usize = 8;
 const RMAX_FIELD: usize = 20;
 
-/// Parses the format line by line.
+/// Parses a HURDAT2 storm track file line by line.
 #[derive(Debug, Default)]
 pub struct Reader {
     /// Line number of the current storm's header, or 0 before the first one.
     header: u64,
-    /// The node count declared in the header, and the number of nodes parsed so far.
+    /// The number of track points that the current storm's header declares. `found` is the number parsed so far.
     declared: u64,
     found: u64,
 }

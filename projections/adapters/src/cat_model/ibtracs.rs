@@ -41,8 +41,8 @@ const VMAX: [&str; 21] = [
     "neumann_wind",
     "mlc_wind",
 ];
-/// Column names that imply no unit. All other accepted names belong to IBTrACS and CLIMADA, which use knots and
-/// nautical miles.
+/// Names of wind and radius columns that imply no unit, so using one gives a warning. All other accepted names come
+/// from the IBTrACS dataset or the CLIMADA library, which use knots and nautical miles.
 const UNITLESS: [&str; 6] = ["vmax", "max_wind", "wind", "wind_speed", "rmax", "rmw"];
 const ID: [&str; 9] = ["sid", "ibtracsid", "storm_id", "track_id", "event_id", "id", "track", "storm", "usa_atcf_id"];
 const PCEN: [&str; 23] = [
@@ -70,7 +70,8 @@ const PCEN: [&str; 23] = [
     "neumann_pres",
     "mlc_pres",
 ];
-/// The columns of IBTrACS, IRIS and their exports that cannot change a loss, or repeat what another column says.
+/// Columns of the IBTrACS and IRIS track datasets that are ignored without a warning, because they cannot change a loss
+/// or they repeat what another column says.
 const DESCRIPTIVE: &str = "category data_provider date date_time dist2land iflag index iso_time landfall month name \
     nature node number numobs original_data r18 storm_dir storm_speed subbasin tc time time_step tint unnamed_0 year";
 
@@ -120,11 +121,12 @@ struct Columns {
     season: Option<usize>,
     agency: Option<usize>,
     track_type: Option<usize>,
-    /// Maximum wind, central pressure, environmental pressure and radius of maximum wind.
+    /// The candidate columns, in order of preference, for each of four quantities: maximum wind, central pressure,
+    /// environmental pressure and radius of maximum wind.
     quantities: [Vec<Column>; 4],
 }
 
-/// Parses the format row by row.
+/// Parses an IBTrACS storm track file, or a similar table, row by row.
 #[derive(Debug)]
 pub struct Reader {
     columns: Columns,

@@ -20,14 +20,17 @@ use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
 use forge_spec::faults::{Faults, FileFault, OWN_MODEL_FIX};
 
-/// How much of each file the hub parses.
+/// How many bytes of the track file and of the exposure file the hub parses itself. If either file is larger, a shard
+/// parses both in full.
 pub const HUB_BYTES_MAX: u64 = 512 * 1024;
-/// Maximum size of the warnings about both files. There is at most one of each kind, and they take a few KiB.
+/// Maximum total size of the warnings about the track and exposure files. Each kind of warning appears at most once, so
+/// real warnings take only a few KiB.
 pub const WARNINGS_BYTES_MAX: u64 = 32 * 1024;
 /// Size of the pieces in which tracks and texts are stored.
 const PIECE_BYTES: usize = 1 << 18;
 
-/// Errors confined to one row. Official best tracks contain a few, so like tropycal we skip those rows with a warning.
+/// Errors that affect only one row of a track file. Official HURDAT2 and IBTrACS files contain a few, so such rows are
+/// skipped with a warning, as the tropycal library does.
 const ROW_FAULTS: [FailureCode; 5] = [
     FailureCode::BadLine,
     FailureCode::BadNumber,
@@ -38,7 +41,7 @@ const ROW_FAULTS: [FailureCode; 5] = [
 
 type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
 
-/// Parses both files and stores the outcome.
+/// Parses the track file and the exposure file in full, and stores their encoded contents as blobs.
 ///
 /// # Errors
 /// Fails with [`FailureCode::InvalidInput`] and the first problem in a file, or with an error of `blobs`.
@@ -53,7 +56,8 @@ pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
     })
 }
 
-/// Validates the first [`HUB_BYTES_MAX`] bytes of both files, and describes them without storing anything.
+/// Validates the first [`HUB_BYTES_MAX`] bytes of the track file and of the exposure file, and describes their contents
+/// without storing anything.
 ///
 /// # Errors
 /// Returns the first error in each file, at its spec field. With `strict`, warnings are errors too.
@@ -67,7 +71,8 @@ pub fn check(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Vec<SpecFault>>
     read(files, blobs, HUB_BYTES_MAX, &discard)
 }
 
-/// Records the last failure of a blob store.
+/// Wraps a blob store and records its last failure, so that a storage error is not mistaken for an error in an input
+/// file.
 struct Watched<'a> {
     blobs: &'a dyn Blobs,
     failure: &'a core::cell::RefCell<Option<Fault>>,
@@ -100,7 +105,8 @@ impl Blobs for Watched<'_> {
     }
 }
 
-/// Parses the first `bytes_max` bytes of both files, and passes the encoding of each to `store`.
+/// Parses the first `bytes_max` bytes of the track file and of the exposure file, and passes the encoding of each to
+/// `store`.
 fn read(
     files: &Files,
     blobs: &dyn Blobs,
@@ -153,14 +159,15 @@ fn read(
     {
         match outcome {
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
-                let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
+                let fix = "if the column has another name in the file, map it, as in `tracks_columns.lat=NAME`";
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
             Err(fault) if (pointer, fault.code) == ("/spec/exposure", FailureCode::MissingColumn) => {
                 faults.add(pointer, fault.code, fault.detail, "add the column to the file, or correct its name");
             }
             Err(fault) if (pointer, fault.code) == ("/spec/exposure", FailureCode::UnknownValue) => {
-                let fix = "give that value a curve, as in `vulnerabilities.VALUE.v_half=60`, or correct it in the file";
+                let fix = "define a vulnerability curve for that value, as in `vulnerabilities.VALUE.v_half=60`, or \
+                    correct it in the file";
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
             Err(fault) if fault.code == FailureCode::OtherPeril => {
@@ -185,7 +192,7 @@ fn read(
     Ok(parsed)
 }
 
-/// Stores texts that are each followed by [`END`], unless there are none.
+/// Stores `joined`, in which each text is followed by [`END`], as a blob. Returns `None` if there are no texts.
 fn store_texts(joined: &str, store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>) -> Result<Option<Texts>, Fault> {
     if joined.is_empty() {
         return Ok(None);
@@ -194,7 +201,8 @@ fn store_texts(joined: &str, store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>
     Ok(Some(Texts::new(blob, joined)))
 }
 
-/// Completes, screens and stores the tracks one by one. Returns whether any is usable.
+/// Fills the gaps in each track, checks its plausibility with `screening`, and stores all tracks in a blob. Returns
+/// whether any track has usable positions and intensities.
 fn store_tracks(
     builder: &mut Builder,
     screening: &mut Screening<'_>,
@@ -235,7 +243,7 @@ fn store_tracks(
     Ok(is_any_usable)
 }
 
-/// Reads the rows of the track file, and returns whether that was all of it.
+/// Reads the rows in the first `bytes_max` bytes of the track file. The boolean says whether that was the whole file.
 fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bool), Fault> {
     let mut builder = Builder::new(files.wind, blobs.bytes(&files.tracks)?.min(bytes_max));
     let mut reader = None;
@@ -258,7 +266,8 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
     Ok((builder, is_whole))
 }
 
-/// Reads the first row. Returns the parser for the others, and whether it skips malformed rows.
+/// Reads the first row of a track file to choose a parser for the remaining rows. The boolean says whether malformed
+/// rows are to be skipped with a warning instead of failing the job.
 fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(Box<dyn FormatReader>, bool), Fault> {
     let header = mapping::apply(&files.tracks_columns, Header::new(first))?;
     let format = match files.tracks_format {

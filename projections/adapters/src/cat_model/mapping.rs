@@ -15,9 +15,11 @@ pub type Mapping = BTreeMap<String, String>;
 /// Columns that number the time steps of a storm, and the hours per step.
 pub const STEP_NUMBERS: [(&str, f64); 3] = [("step_1h", 1.0), ("step_3h", 3.0), ("step_6h", 6.0)];
 const NAME_BYTES_MAX: usize = 255;
-/// The default column mapping for IRIS files. Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS)
-/// Dataset", Scientific Data 11 (2024) 424. Winds are taken as 1-minute means, as in open-gira, which converts those of
-/// STORM to that period and leaves those of IRIS alone.
+/// The default `tracks_columns` for files of the IRIS storm dataset. Winds are taken as 1-minute means. That follows
+/// the open-gira project, which converts the STORM dataset's winds to 1-minute means and leaves those of IRIS
+/// unchanged.
+///
+/// Source: N. Sparks and R. Toumi, "The Imperial College Storm Model (IRIS) Dataset", Scientific Data 11 (2024) 424.
 const IRIS: [(&str, &str); 5] =
     [("track", "tcid"), ("step_3h", "timestep"), ("vmax_ms", "vmax"), ("pcen_mb", "pmin"), ("rmax_km", "rmw")];
 
@@ -59,7 +61,8 @@ pub fn check(mapping: &Mapping, faults: &mut Faults) {
     }
 }
 
-/// Renames the columns of a header. In an IRIS file, those that `mapping` leaves out have defaults.
+/// Renames the columns of a track file's header as the spec's `tracks_columns` (`mapping`) says. In a file of the IRIS
+/// dataset, the columns that `mapping` leaves out are renamed by default.
 ///
 /// # Errors
 /// See [`Header::renamed`].

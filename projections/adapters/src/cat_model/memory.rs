@@ -16,11 +16,13 @@ const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fe
 const YEARS: MemoryCause = MemoryCause { pointer: "/spec/years_simulated", fix: "simulate fewer years" };
 const GROUPS: MemoryCause = MemoryCause { pointer: "/spec/group_by", fix: "use columns with fewer distinct values" };
 
-/// Memory for the screening's grids and its map of the exposure.
+/// Memory for the 1° grids with which `Screening` estimates the work and checks the input files.
 const TABLES_BYTES: u64 = 4 << 20;
-/// Kernel memory per exposure point: its position, value, peak wind, curve, group and index of terms, and its share of the k-d tree.
+/// Memory that an agent needs per insured location: its position, value, peak wind, vulnerability curve, group and
+/// index of policy terms, and its share of the k-d tree.
 const POINT_BYTES: u64 = 48;
-/// Memory per group: its entry in the parser's index, its sums in the kernel, or its line of the result.
+/// Memory per group of locations. It covers whichever is needed at the time: the group's entry in the parser's index,
+/// its loss sums on an agent, or its line of the result.
 const GROUP_BYTES: u64 = 136;
 
 /// Returns the largest blobs that files of these sizes can be parsed into.
@@ -50,7 +52,7 @@ fn parse_bytes(files: &Files, file_bytes: [u64; 2]) -> u64 {
     TABLES_BYTES + track_bytes.max(location_bytes + step_bytes + group_bytes)
 }
 
-/// Reserves the memory for as much of both files as the hub parses.
+/// Reserves the memory that the hub needs to parse the start of the track file and of the exposure file.
 ///
 /// # Errors
 /// If the hub cannot provide that much memory now.
@@ -67,8 +69,9 @@ fn rates_bytes(spec: &Spec) -> u64 {
 
 /// Reserves the memory for the result document.
 ///
-/// The losses of all events and years are kept for each financial perspective. For one at a time, the events are sorted
-/// with their rates, the events of one track are copied, and the years are summed and copied into batches.
+/// The losses of all events and years are kept in memory, both gross and, if there are policy terms, ground-up. For one
+/// of these two sets at a time, the events are sorted with their rates, the events of one track are copied, and the
+/// years are summed and copied into batches.
 ///
 /// # Errors
 /// If the hub cannot provide that much memory now.
@@ -85,7 +88,8 @@ pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn B
     blobs.reserve(event_bytes + year_bytes + rates_bytes(spec), cause)
 }
 
-/// Reserves the memory for checking the labels of the groups.
+/// Reserves the memory that the hub needs to check the blob of group labels (the values of the `group_by` columns) from
+/// an agent.
 ///
 /// # Errors
 /// If the hub cannot provide that much memory now.
@@ -93,7 +97,8 @@ pub fn reserve_labels(parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
     parsed.labels.map_or(Ok(()), |labels| blobs.reserve(labels.bytes, GROUPS))
 }
 
-/// Returns the memory with which an agent computes a shard. Its output is copied for each upload.
+/// Returns the memory that an agent needs to compute a shard. The shard's output counts twice, because it is copied for
+/// each upload.
 pub fn kernel_bytes(stage: &Stage) -> u64 {
     match stage {
         Stage::Parse { files, file_bytes } => parse_bytes(files, *file_bytes),

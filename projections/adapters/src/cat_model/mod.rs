@@ -95,7 +95,7 @@ impl Adapter for CatModel {
         let mut faults = Faults::default();
         let parsed = Spec::read(spec, &mut faults);
         for fault in faults.iter_mut().filter(|fault| asks_for_another_model(fault)) {
-            fault.fix = Some(alloc::format!("the built-in model is of tropical cyclone wind; {OWN_MODEL_FIX}"));
+            fault.fix = Some(alloc::format!("the built-in model covers only tropical cyclone wind; {OWN_MODEL_FIX}"));
         }
         faults.check_shard_cells(shard_cells);
         let parsed = faults.finish(parsed)?;
@@ -127,7 +127,7 @@ impl Adapter for CatModel {
             (Stage::Events(events), Some(years)) => {
                 plan::years(&spec.with_span(events.parsed.span()), years, previous_stage, hints, blobs)
             }
-            _ => Err(Fault::new(FailureCode::NoStage, "the job has no further stage")),
+            _ => Err(Fault::new(FailureCode::NoStage, "the job has no further stage to plan")),
         }
     }
 

@@ -15,12 +15,13 @@ const OTHERS: [&str; 43] = [
     "XHL", "XLT", "XSL", "XTD", "XX1", "XZ1", "ZFZ", "ZIC", "ZSN", "ZST", "ZZ1",
 ];
 
-/// Whether a row of a location file covers tropical cyclone wind. The most relevant case comes first.
+/// Whether a row of an exposure file insures its location against tropical cyclone wind. The variants sort from the
+/// most relevant to the least, so that the best of a location's rows can be kept.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Scope {
-    /// The location is covered, and the row's terms apply.
+    /// The location is insured against wind, and the row's policy terms apply to wind.
     Terms,
-    /// The location is covered, but the row's terms are for other perils.
+    /// The location is insured against wind, but the row's policy terms are for other perils.
     Covered,
     Uncovered,
 }

@@ -26,7 +26,8 @@ use forge_spec::faults::{Faults, FileFault};
 pub const CELLS_MAX: u64 = 1 << 22;
 /// Maximum number of shards per stage.
 pub const SHARDS_MAX: u64 = 1 << 16;
-/// Maximum size of the records of groups, over all shards. A job with many groups therefore has few shards.
+/// Maximum total size of the per-group loss sums that the shards of a job upload. Each shard may upload sums for every
+/// group of locations, so a job with many groups gets fewer shards.
 const RECORDS_BYTES_MAX: u64 = 2 << 30;
 
 /// How much of the file of tracks has been parsed.
@@ -41,7 +42,8 @@ enum Extent {
 const BYTE_NS: u64 = 30;
 /// Time to read a track and sum an event's losses.
 const EVENT_NS: u64 = 2000;
-/// Time to interpolate a track node that has no exposure nearby, and (below) to perturb a node.
+/// Time to interpolate a track point that has no insured location nearby. `PERTURB_NS` is the time to perturb a track
+/// point.
 const NODE_NS: u64 = 90;
 const PERTURB_NS: u64 = 1400;
 /// Time to set up the wind field of a time step near the exposure.
@@ -51,7 +53,8 @@ const PAIR_NS: u64 = 3;
 /// Time to sample a year or one of its events.
 const DRAW_NS: u64 = 300;
 
-/// Validates the files as far as the hub reads them, and the limits that follow.
+/// Validates the start of the track and exposure files, which is as much as the hub reads, and checks that the job
+/// stays within the limits that depend on them.
 ///
 /// # Errors
 /// Returns every error, each pointing at its spec field.
@@ -70,7 +73,8 @@ fn tracks_min(spec: &Spec, parsed: &Parsed) -> u64 {
     spec.rates.as_ref().map_or(0, Rates::count).max(parsed.tracks.count.into())
 }
 
-/// Stops a job whose result this hub could never compute, before it pays for any event.
+/// Reserves the memory for computing the result document. Calling this early fails a job whose result this hub could
+/// never compute, before the job has paid for any event.
 fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
     memory::reserve_document(spec, tracks_min(spec, parsed) * spec.cells_per_track(), parsed, blobs)
 }
@@ -86,8 +90,10 @@ fn check_limits(spec: &Spec, parsed: &Parsed, extent: Extent) -> Result<(), Vec<
     let at_least = if is_whole { "" } else { "at least " };
     if track_count as u64 * spec.cells_per_track() > CELLS_MAX {
         let members_max = (CELLS_MAX / track_count as u64).saturating_sub(u64::from(spec.include_original));
-        let detail =
-            format!("{at_least}{track_count} tracks with their members exceed the limit of {CELLS_MAX} events");
+        let detail = format!(
+            "{at_least}{track_count} tracks with their perturbed copies (`members`) exceed the limit of {CELLS_MAX} \
+             events"
+        );
         faults.add("/spec/members", FailureCode::OutOfRange, detail, &format!("use `members={members_max}` or fewer"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
@@ -140,7 +146,7 @@ pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, F
     events(spec, inputs::parse(&files, blobs)?, hints, blobs)
 }
 
-/// Plans the ELT stage from the result of the shard that parsed the files.
+/// Plans the stage that computes the event loss table, from the result of the shard that parsed the input files.
 ///
 /// # Errors
 /// Fails if the job exceeds a limit that [`check_inputs`] could not check in full.
@@ -171,8 +177,8 @@ fn events(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn Blobs) -> R
     Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
 }
 
-/// Plans the year simulation from the finished ELT. Events without a loss are left out, which does not change the
-/// distribution of a Poisson sum.
+/// Plans the stage that simulates years by drawing events from the finished event loss table. Events without a loss are
+/// left out, which does not change the distribution of a Poisson sum.
 ///
 /// # Errors
 /// Fails if a blob cannot be read or written.
@@ -212,7 +218,8 @@ pub fn years(
     Ok(Plan { shard_count: stage.shards.count(), body: encode(&Stage::Years(stage)), last: true })
 }
 
-/// Reads the rows or years of a finished stage, in order and in pieces.
+/// Reads the fixed-size records of a finished stage (rows of the event loss table, or simulated years), in order and in
+/// pieces.
 pub fn records<const BYTES: usize>(
     results: &ShardResults,
     blobs: &dyn Blobs,
@@ -280,7 +287,8 @@ impl Stage {
         Stage::Part { of: Box::new(self), first: first + cells.start, count: cells.end - cells.start }
     }
 
-    /// Returns the full stage that this plan belongs to.
+    /// For a plan that resumes part of a shard, returns the plan of the whole stage. Any other plan is returned as it
+    /// is.
     pub fn whole(&self) -> &Stage {
         match self {
             Stage::Part { of, .. } => of,
@@ -336,7 +344,8 @@ impl Stage {
         blobs
     }
 
-    /// Returns how the stage's shards count losses by group, if they do.
+    /// Returns what the stage's shards need to add up losses for each group of locations, or `None` if they do not
+    /// break losses down.
     pub fn grouping(&self) -> Option<Grouping> {
         if let Stage::Events(stage) = self.whole() { stage.grouping } else { None }
     }

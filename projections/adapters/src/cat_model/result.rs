@@ -23,7 +23,8 @@ pub struct CatModelResult {
     pub gross: Losses,
     /// Losses before deductibles and limits, or `None` if the exposure has no policy terms.
     pub ground_up: Option<Losses>,
-    /// The table of losses by group. This and the next two are `None` without `group_by`.
+    /// A CSV file with the losses of each group of locations. This field, `group_count` and `largest_groups` are `None`
+    /// without `group_by`.
     pub groups: Option<File>,
     pub group_count: Option<u64>,
     pub largest_groups: Option<Vec<Group>>,
@@ -39,7 +40,7 @@ pub struct Group {
     pub aal_stderr: Float,
 }
 
-/// The statistics of one financial perspective.
+/// The loss statistics of a job, either gross (after deductibles and limits) or ground-up (before them).
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Losses {
     pub aal: Float,
@@ -61,7 +62,8 @@ pub struct Loss {
     pub high: Option<Float>,
 }
 
-/// The TVaR for a return period, with its standard error.
+/// The tail value at risk (TVaR) for a return period, with its standard error. That is the mean loss of the worst
+/// `1/return_period` of years.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct TailLoss {
     /// The return period, in years.
@@ -89,15 +91,16 @@ impl Document for CatModelResult {
         };
         let interval = |presence: fn(&'static str, Type, &'static str) -> Field| {
             let low = "Lower bound of the 95% confidence interval, which covers all the randomness in the job.";
-            let high = "Upper bound; infinite if there are too few perturbed copies or simulated years.";
+            let high = "Upper bound of the 95% confidence interval; infinite if there are too few synthetic tracks or \
+                simulated years.";
             [presence("low", Float::describe(), low), presence("high", Float::describe(), high)]
         };
         let losses = vec![
             float("aal", "Average annual loss (AAL)."),
             float(
                 "aal_stderr",
-                "Standard error of the AAL. It reflects the perturbations only, not the length of the historical record, \
-                 and is NaN without perturbed copies.",
+                "Standard error of the AAL. It reflects the perturbations only, not the length of the historical \
+                 record, and is NaN without synthetic tracks.",
             ),
             curve(
                 "oep",
@@ -117,14 +120,21 @@ impl Document for CatModelResult {
             curve(
                 "tvar",
                 "Tail value at risk (TVaR): the mean annual loss beyond the AEP loss. Empty without `years_simulated`.",
-                &[float("stderr", "Standard error; NaN if there are too few perturbed copies or simulated years.")],
+                &[float(
+                    "stderr",
+                    "Standard error of the TVaR; NaN if there are too few synthetic tracks or simulated years.",
+                )],
             ),
         ];
         let mut fields = vec![
             required("cells", unsigned(), "Number of events: all tracks and their perturbed copies."),
             float("total_value", "Total value of the exposure."),
-            optional("years", number(), "Length of the record that the rates are based on; `null` with `rates`.")
-                .unit("years"),
+            optional(
+                "years",
+                number(),
+                "Number of years that the track file represents; `null` if the spec gives `rates`.",
+            )
+            .unit("years"),
             required(
                 "elt",
                 File::describe(),
@@ -135,8 +145,8 @@ impl Document for CatModelResult {
         let ground_up = "Losses before deductibles and limits, if the exposure has any. The other losses are gross.";
         let group = vec![
             required("label", list_of(Type::String), "The group's value in each column of `group_by`."),
-            float("aal", "Its gross AAL."),
-            float("aal_stderr", "Standard error; NaN without perturbed copies."),
+            float("aal", "The group's gross AAL."),
+            float("aal_stderr", "Standard error of the group's AAL; NaN without synthetic tracks."),
         ];
         fields.extend([
             optional("ground_up", Type::Object(losses), ground_up),
@@ -144,9 +154,9 @@ impl Document for CatModelResult {
                 "groups",
                 File::describe(),
                 "Losses by group as CSV: the columns of `group_by`, `aal`, `aal_stderr`, `ground_up_aal` and \
-                 `ground_up_aal_stderr`. The correctly rounded sum of the groups' AALs is the job's.",
+                 `ground_up_aal_stderr`. The correctly rounded sum of the groups' AALs equals the job's AAL.",
             ),
-            optional("group_count", unsigned(), "Number of groups."),
+            optional("group_count", unsigned(), "Number of groups of locations that `group_by` defines."),
             optional("largest_groups", list_of(Type::Object(group)), "The 10 groups with the largest gross AAL."),
             warnings_field(),
         ]);
@@ -221,7 +231,7 @@ impl Losses {
         Summary::estimate(self.aal.0, self.aal_stderr.finite())
     }
 
-    /// Draws the AEP and OEP curves against the return period.
+    /// Draws the annual total loss (AEP) and the largest event loss (OEP) against the return period.
     fn chart(&self, events: u64) -> Chart {
         let aep = series("AEP (annual total)", &self.aep);
         let oep = series("OEP (largest event)", &self.oep);

@@ -16,17 +16,19 @@ use forge_event::FailureCode;
 use forge_spec::results::format::{counted, percent};
 
 const CELLS: usize = 180 * 360;
-/// The eye of a real storm is slower than this.
+/// A track whose eye moves faster than this, in km/h, produces a warning, because no real storm does.
 const SPEED_KMH_MAX: f64 = 200.0;
 /// A time step is too long if the eye moves farther than this many radii of maximum wind.
 const STEP_RADII_MAX: f64 = 2.0;
-/// Winds and pressures are compared where the pressure deficit is at least this many hPa.
+/// To detect a wrong unit, reported winds are compared with those that the pressures imply. Only track points whose
+/// central pressure is at least this many hPa below the environmental pressure are compared.
 const DEFICIT_MIN: f64 = 20.0;
 /// The range of ratios between reported and typical winds that is plausible if the winds are in knots. For m/s the
 /// ratio is 0.51, for km/h 1.85.
 const WIND_RATIOS: core::ops::Range<f64> = 0.65..1.55;
 
-/// The exposure in one cell.
+/// The insured locations in one cell of the 1° grid: their number, their total value, and the first line of the file
+/// that has one.
 #[derive(Clone, Copy, Debug)]
 struct Cell {
     points: u32,
@@ -39,13 +41,14 @@ struct Cell {
 pub struct Screening<'a> {
     files: &'a Files,
     exposure: BTreeMap<usize, Cell>,
-    /// For each cell, about how many points a storm in it reaches.
+    /// For each cell of the 1° grid, roughly how many insured locations a storm in that cell can affect.
     reached: Vec<u32>,
     is_visited: Vec<bool>,
-    /// Sums of reported winds, and of those that the pressures suggest.
+    /// The sum of the reported maximum winds, and the sum of the winds that the central pressures imply. Their ratio
+    /// reveals a wrong unit.
     winds: (f64, f64),
     pub work: Work,
-    /// The largest number of nodes in a resampled track.
+    /// The largest number of points in any track after resampling.
     pub track_nodes_max: u64,
     pub wind_max: f64,
     warnings: Warnings,
@@ -127,7 +130,8 @@ impl<'a> Screening<'a> {
         }
     }
 
-    /// Adds the work between two nodes, which it samples about once per cell, and warns if the step is implausible.
+    /// Adds the track segment between two points to the work estimate, by sampling it about once per 1° cell. Warns if
+    /// the storm moves implausibly fast, or if the time step is too long.
     fn add_segment(&mut self, line: u64, from: &Node, to: &Node) {
         // The distance that the eye moves, in kilometres and in radii of maximum wind.
         let (km, radii) = wind::travelled(from, to);

@@ -16,7 +16,7 @@ use forge_spec::faults::{Faults, excerpt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Maximum number of perturbed members per track.
+/// Maximum number of randomly perturbed copies (`members`) per storm track.
 pub const MEMBERS_MAX: u64 = 1_000_000;
 /// Maximum number of simulated years.
 pub const YEARS_MAX: u64 = 10_000_000;
@@ -24,7 +24,7 @@ pub const YEARS_MAX: u64 = 10_000_000;
 pub const PERIODS_MAX: usize = 64;
 /// Maximum number of points in a vulnerability table, which is sent in every payload.
 pub const TABLE_MAX: usize = 512;
-/// Maximum number of named curves, so that a byte can number them along with the default one.
+/// Maximum number of named vulnerability curves. With this limit, one byte can index all of them and the default curve.
 pub const CURVES_MAX: usize = 255;
 /// Maximum number of points in all vulnerability tables together.
 const TABLES_MAX: usize = 3072;
@@ -62,7 +62,7 @@ impl Wind {
         WIND_NAMES[self as usize]
     }
 
-    /// Whether the model needs each node's maximum sustained wind.
+    /// Whether the wind model needs the maximum sustained wind at each track point, and not only the pressures.
     pub fn needs_vmax(self) -> bool {
         matches!(self, Wind::H80 | Wind::ER11)
     }
@@ -75,16 +75,17 @@ pub struct Spec {
     pub tracks_format: Format,
     pub tracks_columns: Mapping,
     pub exposure: Digest,
-    /// Number of perturbed members per track.
+    /// Number of randomly perturbed copies to generate from each storm track.
     pub members: u32,
     pub include_original: bool,
-    /// `None` if `members` is 0.
+    /// How the copies of a track are perturbed, or `None` if `members` is 0.
     pub perturb: Option<Perturb>,
-    /// Resampling step in hours, or 0 to use the nodes as given. With `None`, each segment is divided into equal steps
-    /// of at most an hour, and those again as [`steps_in_hour`](super::wind::steps_in_hour) says.
+    /// The time step in hours that tracks are resampled to, or 0 to use their points as given. With `None`, each track
+    /// segment is divided into equal steps of at most an hour, which are divided further as
+    /// [`steps_in_hour`](super::wind::steps_in_hour) says.
     pub dt_h: Option<f64>,
     pub wind: Wind,
-    /// The wind speed threshold, in m/s.
+    /// Wind speeds below this threshold, in m/s, are ignored.
     pub wind_threshold: f64,
     #[serde(with = "VulnerabilityJson")]
     pub vulnerability: Vulnerability,
@@ -92,7 +93,7 @@ pub struct Spec {
     pub years: Option<f64>,
     pub rates: Option<Rates>,
     pub years_simulated: Option<u64>,
-    /// In years, ascending.
+    /// The return periods to report losses for, in years and in ascending order.
     pub return_periods: Vec<f64>,
     pub seed: u64,
     pub stream: u64,
@@ -135,7 +136,8 @@ impl Spec {
         self.curves().map(|curve| curve.ratio_max(wind)).fold(0.0, f64::max)
     }
 
-    /// Sets `years` to the span of the tracks, or to 1 if they have no dates, unless the rates are given.
+    /// Returns a copy of the spec in which `years` is `span`, the number of years that the tracks cover, or 1 if they
+    /// have no dates. A spec that already has `years` or `rates` is copied unchanged.
     pub fn with_span(&self, span: Option<f64>) -> Spec {
         let mut spec = self.clone();
         if spec.years.is_none() && spec.rates.is_none() {
@@ -165,7 +167,7 @@ impl Spec {
         }
         mapping::check(&spec.tracks_columns, faults);
         if !spec.tracks_columns.is_empty() && matches!(spec.tracks_format, Format::Hurdat2 | Format::Storm) {
-            let detail = "the columns of HURDAT2 and STORM files are fixed";
+            let detail = "the columns of HURDAT2 and STORM files are fixed, so they cannot be renamed";
             faults.add(
                 "/spec/tracks_columns",
                 FailureCode::Conflict,
@@ -193,7 +195,9 @@ impl Spec {
                 Some(Rates::Each(_)) => {
                     ("/spec/rates", "upload the rates as a file with `rates=@rates.npy`, or use `years` instead")
                 }
-                _ => ("/spec/vulnerabilities", "use fewer curves, wind speeds or digits"),
+                _ => {
+                    ("/spec/vulnerabilities", "use fewer vulnerability curves, or fewer wind speeds or digits in each")
+                }
             };
             faults.add(pointer, FailureCode::TooLargeInline, detail, fix);
         }
@@ -216,7 +220,9 @@ fn check_curves(spec: &Spec, faults: &mut Faults) {
     let points = |curve: &Vulnerability| if let Vulnerability::Table { v, .. } = curve { v.len() } else { 0 };
     let point_count: usize = spec.curves().map(points).sum();
     if point_count > TABLES_MAX {
-        let detail = format!("the curves have {point_count} points in total, which exceeds the limit of {TABLES_MAX}");
+        let detail = format!(
+            "the vulnerability curves have {point_count} points in total, which exceeds the limit of {TABLES_MAX}"
+        );
         faults.add("/spec/vulnerabilities", FailureCode::OutOfRange, detail, "use fewer curves or wind speeds");
     }
 }

@@ -24,11 +24,12 @@ use forge_event::FailureCode;
 
 /// Minimum number of fields in a row of a STORM file, excluding leading index columns.
 pub const FIELDS_MIN: usize = 10;
-/// Maximum number of index columns before the year.
+/// Maximum number of index columns, such as the row numbers that pandas writes, before the year column of a STORM file.
 pub const INDEXES_MAX: usize = 2;
-/// Names of the storm number, by which a header is recognized.
+/// Names for the column of storm numbers. A track file whose header has one of them is taken for a STORM file.
 pub const NUMBER: [&str; 2] = ["tc_number", "tc_num"];
-/// A word that each column's name must contain, in case a header shows that they were rearranged.
+/// For each column of a STORM file, the words of which its name must contain one. If the file has a header, this
+/// detects rearranged columns.
 const NAMES: [&[&str]; FIELDS_MIN] = [
     &["year"],
     &["month", "time_start"],
@@ -59,10 +60,10 @@ struct Start {
     restarts: u32,
 }
 
-/// Parses the format row by row.
+/// Parses a track file of the STORM synthetic catalogue row by row.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// Number of index columns, once the first row has been read.
+    /// Number of index columns (such as row numbers) before the year, or `None` until the first row has been read.
     indexes: Option<usize>,
     /// The header, until the first row of data has shown where the unused columns start.
     header: Option<Header>,
@@ -79,7 +80,8 @@ pub fn is_date(text: &str) -> bool {
     is_compact || (text.starts_with(|c: char| c.is_ascii_digit()) && text.matches(['-', '/']).count() >= 2)
 }
 
-/// Returns by how many columns the fields after the month are shifted: the indexes, and the date if there is one.
+/// Returns by how many columns the fields after the month are shifted to the right: the number of leading index
+/// columns, plus one if the row has a date column.
 fn shift(row: &Row<'_>, indexes: usize) -> usize {
     if is_date(row.field(indexes + 2)) { indexes + 1 } else { indexes }
 }
@@ -108,8 +110,8 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     Ok(Some(index_columns))
 }
 
-/// Returns the number of index columns in a row of data. The position of the pressure reveals that number, since no
-/// earlier column has such large values.
+/// Returns how many index columns (such as row numbers) precede the year in a row of data. The position of the pressure
+/// reveals that number, since no earlier column has such large values.
 fn data_indexes(row: &Row<'_>) -> usize {
     let is_pressure = |at| matches!(row.optional("pressure", at, PRESSURE.0, PRESSURE.1), Ok(Some(_)));
     (0..=INDEXES_MAX).find(|indexes| is_pressure(shift(row, *indexes) + 7)).unwrap_or(0)
@@ -132,9 +134,10 @@ impl Reader {
 
     /// Returns how many published files of one basin were concatenated.
     ///
-    /// Whatever the order of the rows, the number of files equals the number of copies of a storm ID. A regional
-    /// selection may have fewer copies, so the restarts of the years count too, but only if IDs recur across every one
-    /// of them.
+    /// Each published file uses the same storm IDs, so the number of files equals the number of copies of an ID,
+    /// whatever the order of the rows. A regional selection may have fewer copies. Each place where the year numbering
+    /// starts over therefore also counts as a new file, provided that at every such place some ID appears on both
+    /// sides.
     ///
     /// # Errors
     /// Fails with `not_ascending` if the rows are so shuffled that most tracks are fragments of storms.

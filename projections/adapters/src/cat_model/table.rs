@@ -2,7 +2,8 @@
 //!
 //! Quoting follows RFC 4180. The delimiter is whichever of comma, semicolon, tab and pipe is most frequent in the first
 //! line, or else any run of spaces. The encoding is UTF-8, UTF-16 with a byte order mark, or Latin-1. Blank lines and
-//! `#` comments are skipped, except that one directly above a numeric first row is the header, as from `numpy.savetxt`.
+//! `#` comments are skipped. However, a comment directly above a numeric first row is the header, as `numpy.savetxt`
+//! writes it.
 
 use super::decode::Decoder;
 use alloc::borrow::Cow;
@@ -76,7 +77,7 @@ struct Rows {
     quotes: usize,
     /// Number of fields in the first row, or 0 before it is read.
     columns: usize,
-    /// The fields of the last comment before the first row.
+    /// The fields of the last `#` comment before the first row. They become the header if the first row holds data.
     comment: Vec<String>,
 }
 

@@ -13,14 +13,16 @@ use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 
-/// Maximum number of steps across all locations.
+/// Maximum total number of steps of policy terms across all locations. Each step applies a deductible, limit or share.
 pub const STEPS_MAX: usize = 1 << 22;
 /// Size of an encoded step.
 pub const STEP_BYTES: usize = 40;
 /// Maximum insured value, for one location and in total, chosen so that its square does not overflow.
 pub const VALUE_MAX: f64 = 1e120;
 
-/// OED's levels in the order in which they apply: the suffix of their columns, and the column of a coverage's value.
+/// The levels at which an Open Exposure Data (OED) file can set policy terms, in the order in which they apply. Each
+/// has the suffix of its column names, and the column with its insured value, or `None` if the level combines earlier
+/// levels.
 const LEVELS: [(&str, Option<&str>); 6] = [
     ("1building", Some("buildingtiv")),
     ("2other", Some("othertiv")),
@@ -30,16 +32,18 @@ const LEVELS: [(&str, Option<&str>); 6] = [
     ("6all", None),
 ];
 
-/// One application of terms: a loss `x` becomes `min(max(0, x·kept − deductible), limit)`.
+/// One step in applying a location's policy terms: a loss `x` becomes `min(max(0, x·kept − deductible), limit)`.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Step {
-    /// The value whose damage enters at this step.
+    /// The insured value that is first considered at this step. Its damage, `value` times the damage ratio, is added to
+    /// the loss before the terms apply.
     pub value: f64,
     /// The fraction of the loss that remains after a deductible in percent of the loss, or the insurer's share.
     pub kept: f64,
     pub deductible: f64,
     pub limit: f64,
-    /// Whether the terms also apply to the outcome of the earlier steps.
+    /// Whether the terms also apply to the loss from the earlier steps. If not, they apply only to the damage to
+    /// `value`.
     pub is_cumulative: bool,
 }
 
@@ -72,17 +76,18 @@ pub fn gross(steps: &[Step], ratio: f64) -> f64 {
     })
 }
 
-/// The columns of one level of terms.
+/// The columns with the policy terms of one level, such as the building, its contents or the whole location.
 #[derive(Clone, Copy, Debug)]
 struct Level {
     value: Option<usize>,
     is_cumulative: bool,
-    /// The amount and its OED type: 0 for an amount, 1 for a fraction of the loss, 2 for a fraction of the value.
+    /// The columns of the deductible and of its type. The type is 0 for an amount, 1 for a fraction of the loss, and 2
+    /// for a fraction of the insured value.
     deductible: [Option<usize>; 2],
     limit: [Option<usize>; 2],
 }
 
-/// The columns of values and terms.
+/// The columns of an exposure file that hold insured values and policy terms.
 #[derive(Debug)]
 pub struct Columns {
     levels: Vec<Level>,

@@ -1,16 +1,18 @@
-//! A list of texts in a blob, which keeps them out of plans and results, and so out of the log.
+//! A list of strings, such as warnings or group labels, that is stored in a blob. This keeps the strings out of plans
+//! and results, and therefore out of the log.
 
 use alloc::string::String;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
-/// Ends each text. The table parser rejects files that contain it.
+/// The terminator of each string in the blob. No string contains it, because the CSV parser rejects files that do.
 pub const END: char = '\0';
 /// Maximum size of one text.
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// Describes a blob of texts.
+/// Describes a blob that holds a list of strings, such as warnings or group labels: its digest, the number of strings
+/// and its size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Texts {
     pub blob: Digest,
@@ -42,7 +44,8 @@ impl Texts {
     /// # Errors
     /// Fails if the blob cannot be read.
     pub fn read(&self, blobs: &dyn Blobs) -> Result<String, Fault> {
-        String::from_utf8(blobs.whole(&self.blob, self.bytes)?)
-            .map_err(|_| Fault::new(FailureCode::BlobUnreadable, "a blob of texts is not UTF-8"))
+        String::from_utf8(blobs.whole(&self.blob, self.bytes)?).map_err(|_| {
+            Fault::new(FailureCode::BlobUnreadable, "the blob with the job's warnings or group labels is not UTF-8")
+        })
     }
 }

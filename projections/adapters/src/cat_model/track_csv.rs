@@ -1,8 +1,9 @@
 //! Parser for Forge Hub's native track format: `track,node,dt_h,lat,lon,vmax_kn,pcen_mb,penv_mb,rmax_nm`.
 //!
-//! `dt_h` is the time since the previous node and is ignored for the first. `node` increments by one within a track.
-//! The last four columns are optional and may have other units, but each track needs either wind speeds or central
-//! pressures. An optional `year` column gives the length of the catalogue.
+//! Each row is a track point. `dt_h` is the time since the previous point, and is ignored for the first. `node` numbers
+//! the points, and increments by one within a track. The last four columns are optional and may have other units, but
+//! each track needs either wind speeds or central pressures. An optional `year` column gives the length of the
+//! catalogue.
 
 use super::builder::{Builder, FormatReader, Time};
 use super::header::Header;
@@ -17,14 +18,14 @@ use forge_event::FailureCode;
 #[derive(Debug)]
 struct Columns {
     header: Header,
-    /// `track`, `node`, `dt_h`, `lat`, `lon`.
+    /// The indexes of the required columns `track`, `node`, `dt_h`, `lat` and `lon`.
     needed: [usize; 5],
-    /// `vmax`, `pcen`, `penv`, `rmax`.
+    /// The optional columns for the maximum wind, central pressure, environmental pressure and radius of maximum wind.
     others: [Option<Column>; 4],
     year: Option<usize>,
 }
 
-/// Parses the format row by row.
+/// Parses a storm track file in Forge Hub's native CSV format row by row.
 #[derive(Debug)]
 pub struct Reader {
     columns: Columns,
@@ -84,7 +85,7 @@ impl FormatReader for Reader {
             builder.starts_in(year.map(|year| year as i32));
         } else if self.node.checked_add(1) != Some(number) {
             let detail = format!(
-                "node {number} follows node {}; nodes must be numbered consecutively within a track",
+                "node {number} follows node {}; nodes must be numbered consecutively within a track (column `node`)",
                 self.node
             );
             return Err(fault(row.line, FailureCode::NotAscending, &detail));

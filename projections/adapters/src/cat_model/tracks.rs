@@ -1,5 +1,7 @@
 //! Storm tracks and their binary encoding.
 //!
+//! A *node* here is one point of a storm track, and has nothing to do with the nodes of the hub.
+//!
 //! The blob holds the nodes of all tracks, followed by each track's exclusive end index as a little-endian `u32`. A
 //! node is seven little-endian `i32`: its time step in seconds, then its other fields in millionths. Numbers with up to
 //! six decimals therefore decode to exactly what was written. The blob ends with each track's storm ID.
@@ -8,11 +10,11 @@ use super::geo::wrapped;
 
 /// Maximum number of tracks per job.
 pub const TRACKS_MAX: usize = 1 << 19;
-/// Maximum number of nodes across all tracks.
+/// Maximum total number of points across all storm tracks.
 pub const NODES_MAX: usize = 1 << 24;
-/// Maximum number of nodes per track, before and after resampling.
+/// Maximum number of points per storm track, before and after resampling.
 pub const TRACK_NODES_MAX: usize = 1 << 14;
-/// Size of an encoded node.
+/// Size of an encoded track point.
 pub const NODE_BYTES: usize = 28;
 /// Size of an encoded storm ID, which is UTF-8 padded with spaces.
 pub const ID_BYTES: usize = 64;
@@ -22,7 +24,7 @@ pub const PRESSURE: (f64, f64) = (800.0, 1100.0);
 pub const VMAX_KN_MAX: f64 = 250.0;
 /// Maximum valid radius of maximum wind, in nautical miles.
 pub const RMAX_NM_MAX: f64 = 1000.0;
-/// Maximum time between nodes, in hours.
+/// Maximum time between two points of a storm track, in hours.
 pub const STEP_H_MAX: f64 = 10_000.0;
 
 /// The encoding of a missing value.
@@ -31,7 +33,7 @@ const MISSING: i32 = i32::MIN;
 /// One point of a track. Missing values are NaN.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Node {
-    /// Hours since the previous node; 0 for the first one.
+    /// Hours since the previous point of the track; 0 for the first point.
     pub dt_h: f64,
     /// Degrees north.
     pub lat: f64,
@@ -47,7 +49,7 @@ pub struct Node {
     pub rmax_nm: f64,
 }
 
-/// A node and the line of the file that it came from.
+/// A track point and the line of the file that it came from.
 #[derive(Clone, Copy, Debug)]
 pub struct ParsedNode {
     pub line: u64,
@@ -59,20 +61,20 @@ fn nearest(value: f64) -> i32 {
     if value.is_nan() { MISSING } else { (value + 0.5f64.copysign(value)) as i32 }
 }
 
-/// Returns a node's fields other than `dt_h` in millionths.
+/// Converts a track point's fields other than `dt_h` to integer millionths, as they are stored.
 pub fn millionths(fields: [f64; 6]) -> [i32; 6] {
     fields.map(|value| nearest(value * 1e6))
 }
 
 impl Node {
-    /// Builds a node from the output of [`millionths`].
+    /// Builds a track point from the seconds since the previous point and the output of [`millionths`].
     pub fn new(seconds: i64, fields: [i32; 6]) -> Node {
         let [lat, lon, vmax_kn, pcen, penv, rmax_nm] =
             fields.map(|value| if value == MISSING { f64::NAN } else { f64::from(value) / 1e6 });
         Node { dt_h: seconds as f64 / 3600.0, lat, lon: wrapped(lon), vmax_kn, pcen, penv, rmax_nm }
     }
 
-    /// Encodes the node as seven little-endian integers.
+    /// Encodes the track point as seven little-endian integers.
     pub fn encode(&self) -> [u8; NODE_BYTES] {
         let fields = millionths([self.lat, self.lon, self.vmax_kn, self.pcen, self.penv, self.rmax_nm]);
         let mut bytes = [0; NODE_BYTES];
@@ -90,7 +92,8 @@ impl Node {
     }
 }
 
-/// Returns the number of nodes of a track after resampling; see [`Spec::dt_h`](super::spec::Spec::dt_h).
+/// Returns the number of points that a storm track has after resampling to the time step `dt_h`; see
+/// [`Spec::dt_h`](super::spec::Spec::dt_h).
 pub fn resampled_count(nodes: &[Node], dt_h: Option<f64>) -> f64 {
     let steps = nodes.iter().map(|node| node.dt_h);
     // Without `dt_h`, each step is split into parts of at most an hour. A `dt_h` of 0 turns resampling off.

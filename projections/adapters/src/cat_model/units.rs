@@ -59,7 +59,8 @@ pub struct Column {
     quantity: &'static Quantity,
     /// The divisor that converts the column's values to the model's unit, or `None` if the file states no unit.
     pub unit: Option<f64>,
-    /// Ratio to the 1-minute sustained wind, or `None` if the file does not say.
+    /// The ratio of the column's winds to 1-minute sustained winds, or `None` if the column's name states no averaging
+    /// period.
     pub averaging: Option<f64>,
 }
 

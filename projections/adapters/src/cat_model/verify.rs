@@ -17,26 +17,28 @@ use forge_event::ShardIndex;
 
 /// Failed check: the result is malformed. Each check has one bit, so that failures can be combined.
 pub const FORM: u32 = 1;
-/// Failed check: the number of cells differs from the plan, or the parsed totals are implausible.
+/// Failed check: the number of events or years differs from the plan, or the totals from parsing the input files are
+/// implausible.
 pub const COUNT: u32 = 1 << 1;
-/// Failed check: a blob has the wrong size, or does not hold the texts that the result describes.
+/// Failed check: a blob has the wrong size, or does not hold the warnings or group labels that the result describes.
 pub const LENGTH: u32 = 1 << 2;
-/// Failed check: a row names the wrong track or ensemble member.
+/// Failed check: a row of the event loss table names the wrong storm track, or the wrong perturbed copy of it.
 pub const CELLS: u32 = 1 << 3;
 /// Failed check: a loss is negative, not finite, or inconsistent with the exposure or the ground-up loss.
 pub const LOSS: u32 = 1 << 4;
 /// Failed check: a peak wind is negative, not finite, or above the bound for the tracks.
 pub const WIND: u32 = 1 << 5;
-/// Failed check: the number of points hit is inconsistent with the exposure, the peak wind or the loss.
+/// Failed check: the number of locations that a storm hit is inconsistent with the exposure, the peak wind or the loss.
 pub const HITS: u32 = 1 << 6;
 /// Failed check: a ground-up loss exceeds the damage that the peak wind can cause.
 pub const DAMAGE: u32 = 1 << 7;
 /// Failed check: the gross or ground-up loss of a simulated year is impossible.
 pub const YEAR: u32 = 1 << 8;
-/// Failed check: the records of the groups are malformed, or do not add up to the losses of the events.
+/// Failed check: the loss sums of the groups of locations are malformed, or do not add up to the losses of the events.
 pub const GROUPS: u32 = 1 << 9;
 
-/// Maximum size of the result of parsing, whose size does not depend on the files.
+/// Maximum size of the result of the shard that parses the input files. That result only describes blobs, so its size
+/// does not grow with the files.
 pub const PARSED_BYTES_MAX: usize = 512;
 
 /// Runs the checks that do not need the result's blobs, and returns a bit mask of those that failed.
@@ -152,7 +154,8 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
     failed_checks
 }
 
-/// Returns [`GROUPS`] unless the records of a result fit its rows, which must have passed their own checks.
+/// Returns [`GROUPS`] if a result's per-group loss sums are malformed or do not add up to the losses in its rows, and
+/// otherwise 0. The rows must have passed their own checks.
 fn group_bits(grouping: &Grouping, part: ShardResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
     let mut of_rows = Sums::default();
     let mut truncations = 0;

@@ -30,7 +30,8 @@ const STEP_RADII: f64 = 0.25;
 /// Maximum number of automatic time steps per hour.
 pub const STEPS_PER_HOUR_MAX: f64 = 32.0;
 
-/// Returns a node's radius of maximum wind in nautical miles, estimated from its central pressure if it is missing.
+/// Returns a track point's radius of maximum wind in nautical miles, estimated from its central pressure if it is
+/// missing.
 pub fn rmax_nm(node: &Node) -> f64 {
     if node.rmax_nm > 0.0 {
         return node.rmax_nm;
@@ -44,7 +45,8 @@ pub fn rmax_nm(node: &Node) -> f64 {
     }
 }
 
-/// Returns the distance between two nodes in km, and as a multiple of the smaller radius of maximum wind.
+/// Returns the distance between two track points in km, and as a multiple of the smaller of their radii of maximum
+/// wind.
 pub fn travelled(from: &Node, to: &Node) -> (f64, f64) {
     let east = wrapped(to.lon - from.lon) * core_math::cospi(from.lat / 180.0);
     let north = to.lat - from.lat;
@@ -52,12 +54,14 @@ pub fn travelled(from: &Node, to: &Node) -> (f64, f64) {
     (km, km / (rmax_nm(from).min(rmax_nm(to)) * NAUTICAL_KM))
 }
 
-/// Returns the number of automatic time steps for an hour or less in which the eye travels `radii`.
+/// Returns into how many time steps to divide an interval of at most an hour, in which the storm's eye travels `radii`
+/// times its radius of maximum wind. Applies if the spec has no `dt_h`.
 pub fn steps_in_hour(radii: f64) -> f64 {
     libm::ceil(radii / STEP_RADII).clamp(1.0, STEPS_PER_HOUR_MAX)
 }
 
-/// Returns an upper bound in m/s on the winds of these nodes, valid after resampling and perturbation too.
+/// Returns an upper bound in m/s on the winds of a storm with these track points. The bound also holds after resampling
+/// and perturbation.
 pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {
     let max_over_nodes = |quantity: fn(&Node) -> f64, least: f64| nodes.iter().map(quantity).fold(least, f64::max);
     // The peak of the rotating wind. In Holland's models it is √(B·Δp / (ρ·e)), taken here with the largest B.

@@ -1,7 +1,7 @@
 //! Reads parts of Y, the samples × points matrix of weighted anomalies, which is never stored.
 //!
-//! Kernels read all of it, and the hub single rows and columns. The loops are `#[inline]` so that they are optimized
-//! with the kernels even where this crate is not.
+//! Agents read all of the matrix, whereas the hub reads only single rows and columns. The loops are `#[inline]` so that
+//! they are optimized with the agents' kernels even where this crate is not optimized.
 
 use super::catalog::Catalog;
 use super::stage::Matrix;
@@ -57,23 +57,26 @@ pub fn dot(a: &[f64], b: &[f64]) -> f64 {
 pub struct Anomalies<'a> {
     pub matrix: &'a Matrix,
     pub catalog: Catalog,
-    /// The first sample of each piece.
+    /// For each blob of input data (`Matrix::pieces`), the index of the first sample that it holds.
     starts: Vec<u64>,
 }
 
 impl<'a> Anomalies<'a> {
-    /// Reads the catalog.
+    /// Creates a reader by loading the matrix's catalog, the blob that describes its samples and grid points.
     ///
     /// # Errors
     /// If the catalog cannot be read or is malformed.
     pub fn open(matrix: &'a Matrix, blobs: &dyn Blobs) -> Result<Anomalies<'a>, Fault> {
         let catalog = postcard::from_bytes(&blobs.whole(&matrix.catalog, u64::MAX)?);
-        let catalog = catalog.map_err(|_| Fault::new(FailureCode::BlobUnreadable, "the catalog is malformed"))?;
+        let catalog = catalog.map_err(|_| {
+            Fault::new(FailureCode::BlobUnreadable, "the job's stored catalog of samples and grid points is malformed")
+        })?;
         let starts = matrix.pieces.iter().scan(0, |end, piece| Some(core::mem::replace(end, *end + piece.samples)));
         Ok(Anomalies { matrix, catalog, starts: starts.collect() })
     }
 
-    /// Fills `out` with a sample's values from point `first` on, in the first member's units. `bytes` is a buffer.
+    /// Fills `out` with a sample's values from grid point `first` on, converted to the units of the first input.
+    /// `bytes` is a scratch buffer.
     ///
     /// # Errors
     /// If a blob cannot be read.
@@ -106,10 +109,12 @@ impl<'a> Anomalies<'a> {
         Ok(())
     }
 
-    /// Computes the coefficients of some points: one row for each group's mean, followed by one for each trend's slope.
-    /// `tick` is called with each sample, and supplies the blobs to read it from.
+    /// Computes the means and trends that are subtracted from the data, for a range of grid points. Returns one row for
+    /// the mean of each group of samples, followed by one row for the slope of each trend. `tick` is called with each
+    /// sample, and supplies the blobs to read it from.
     ///
-    /// Each is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
+    /// Each entry is computed from one sum, in sample order, of differences from the first sample, so a large offset
+    /// costs no precision.
     ///
     /// # Errors
     /// If a blob cannot be read, or `tick` fails.
@@ -166,8 +171,8 @@ impl<'a> Anomalies<'a> {
         Ok(sums)
     }
 
-    /// Reads one coefficient, such as a group's mean, from the results of the mean stage. It is not finite at masked
-    /// points.
+    /// Reads one of the means or trend slopes that are subtracted from the data, for a range of grid points. They come
+    /// from the results of the stage that computed them. The value is not finite at masked points.
     ///
     /// # Errors
     /// If a blob cannot be read.
@@ -184,7 +189,8 @@ impl<'a> Anomalies<'a> {
         Ok(means)
     }
 
-    /// Returns what a sample's anomalies are taken from: its mean, plus any trend.
+    /// Returns the baseline that is subtracted from a sample to get its anomalies, for a range of grid points: the
+    /// mean, plus any trend.
     ///
     /// # Errors
     /// If a blob cannot be read.
@@ -257,7 +263,8 @@ impl<'a> Anomalies<'a> {
     }
 }
 
-/// Returns `mean + anomaly / weight`. A zero weight yields the mean, and a masked point NaN.
+/// Converts a weighted anomaly back to a data value: `mean + anomaly / weight`. A zero weight yields the mean, and a
+/// masked point NaN.
 #[inline]
 pub fn restored(anomaly: f64, mean: f64, weight: f64) -> f64 {
     match (mean.is_finite(), weight == 0.0) {

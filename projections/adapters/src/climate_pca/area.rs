@@ -1,6 +1,7 @@
-//! The user's own cell areas, matched to the grid of the field.
+//! Grid cell areas that the user supplies as weights, and how they are matched to the grid of the analysed variable.
 //!
-//! The areas may be in a NetCDF file, so the shard that converts the first member reads them.
+//! The areas may be in a NetCDF file, which the hub never parses. They are therefore read by the shard that converts
+//! the first input file.
 
 use super::annotations::Annotations;
 use super::anomalies::bits_of;
@@ -23,7 +24,7 @@ pub const POINTER: &str = "/spec/area";
 /// The largest valid cell area. It exceeds the Earth's surface in cm², so a larger value is an undeclared fill value.
 const AREA_MAX: f64 = 1e19;
 
-/// Where the areas are stored.
+/// The file that holds the user's grid cell areas, and what to read from it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AreaFile {
     pub input: Input,
@@ -31,7 +32,7 @@ pub struct AreaFile {
 }
 
 impl AreaFile {
-    /// Returns the file that a spec names, if any.
+    /// Returns the file that holds the grid cell areas, or `None` if the spec has neither `area` nor `area_var`.
     ///
     /// # Errors
     /// See [`Format::of`].
@@ -49,7 +50,8 @@ impl AreaFile {
         }))
     }
 
-    /// Reads the area of each point in canonical order from a `.npy` file.
+    /// Reads the area of each grid point from a `.npy` file. The areas are returned in canonical order (latitude and
+    /// longitude last, and every coordinate ascending).
     ///
     /// # Errors
     /// If the file is malformed or does not fit the grid, or its values are not areas.
@@ -67,7 +69,8 @@ fn fault(detail: impl Into<String>, fix: &str) -> SpecFault {
     field_fault(POINTER, FailureCode::BadArea, detail, fix)
 }
 
-/// Reads a `.npy` file with one `noun` per grid row or grid point. Returns the axes that it spans, and its values.
+/// Reads a `.npy` file with one value per grid row or per grid point. Returns the grid axes that the file spans, and
+/// its values. `noun` says in error messages what the values are, such as "area".
 ///
 /// # Errors
 /// If the file is malformed, or with `code` if it has another shape.
@@ -98,7 +101,8 @@ pub fn array_on(
     Ok((axes, values))
 }
 
-/// Returns the area of each point in canonical order, from the stored values of a NetCDF variable.
+/// Returns the area of each point of `grid`, given the stored values (`slab`) of the NetCDF variable that holds the
+/// areas. The areas are returned in canonical order (latitude and longitude last, and every coordinate ascending).
 ///
 /// # Errors
 /// `bad_area` if the variable is not on the grid, or its values are not areas.
@@ -109,7 +113,7 @@ pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, slab: &[u8])
         let detail = format!("`{name}` has an axis of length {samples} that is not recognized as spatial");
         return Err(fault(detail, "set `area_var` to a variable without time, whose `standard_name` is \"cell_area\""));
     }
-    let fix = "provide the areas on the grid of the field";
+    let fix = "provide the areas on the same grid as the input data";
     let Some(axes) = axes_of(grid, &source.grid) else {
         return Err(fault(
             format!("`{name}` has the axes {:?}, but the field has {:?}", source.grid.axes, grid.axes),
@@ -135,7 +139,8 @@ pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, slab: &[u8])
     spread(grid, &axes, &values)
 }
 
-/// Returns the field's axis for each axis of the areas: by name, as latitude or longitude, or else by position.
+/// For each axis of the cell areas' grid, returns the matching axis of the data's grid (`field`). Axes are matched by
+/// name, as latitude or longitude, or else by position. Returns `None` if the grids do not fit.
 fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
     let lat_lon_axes = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
     // Match axes by position only if the coordinates can confirm the match, or if the field has no coordinates.
@@ -158,7 +163,8 @@ fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
     Some(axes)
 }
 
-/// Returns both grids on the axes of the areas, with only the coordinates that both have.
+/// Prepares the data's grid (`field`) and the cell areas' grid for comparison. Returns them in that order, both reduced
+/// to the axes of the areas and to the coordinates that both grids have.
 fn shared_coordinates(field: &Grid, areas: &Grid, axes: &[usize]) -> [Grid; 2] {
     // Pairs a coordinate of the field with that of the areas, renumbering its axes to theirs. Gives `None` if either is
     // missing, or the field's coordinate spans an axis that the areas lack.
@@ -177,19 +183,20 @@ fn shared_coordinates(field: &Grid, areas: &Grid, axes: &[usize]) -> [Grid; 2] {
     ]
 }
 
-/// Checks values that span some axes of the grid, and repeats them along the others.
+/// Validates cell areas that span only some axes of the grid, and repeats them along the other axes to give one area
+/// per grid point.
 fn spread(grid: &Grid, axes: &[usize], values: &[f64]) -> Result<Vec<f64>, SpecFault> {
     check(values)?;
     Ok(grid.indices(axes).into_iter().map(|index| f64::from_bits(bits_of(values[index as usize]))).collect())
 }
 
-/// Checks that values are areas or missing.
+/// Checks that every value is a plausible cell area, or NaN for a missing one.
 ///
 /// # Errors
-/// `bad_area` if one is out of range, or none is positive.
+/// `bad_area` if a value is out of range, or if no value is positive.
 pub fn check(areas: &[f64]) -> Result<(), SpecFault> {
     if let Some(invalid) = areas.iter().find(|area| !area.is_nan() && !(0.0..=AREA_MAX).contains(*area)) {
-        let detail = format!("an area is {invalid:?}; it must be between 0 and {AREA_MAX:e}");
+        let detail = format!("a grid cell area is {invalid:?}; it must be between 0 and {AREA_MAX:e}");
         return Err(fault(detail, "mark missing areas with NaN or a declared `_FillValue`"));
     }
     if !areas.iter().any(|area| *area > 0.0) {
@@ -198,7 +205,8 @@ pub fn check(areas: &[f64]) -> Result<(), SpecFault> {
     Ok(())
 }
 
-/// Returns `√(area / largest area)`. Like the cosine of latitude, it has no unit and is at most 1.
+/// Converts cell areas to the weights `√(area / largest area)`. Like the cosine of latitude, a weight has no unit and
+/// is at most 1.
 pub fn weights(mut areas: Vec<f64>) -> Vec<f64> {
     let largest = areas.iter().copied().fold(0.0, f64::max);
     for area in areas.iter_mut().filter(|area| !area.is_nan()) {

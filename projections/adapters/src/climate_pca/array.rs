@@ -1,4 +1,4 @@
-//! A field in a `.npy` file, whose first axis counts the samples.
+//! Reads gridded data from a `.npy` file, whose first axis counts the samples (time steps).
 
 use super::annotations::Annotations;
 use super::attributes::Decoding;
@@ -13,11 +13,12 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode};
 
-/// Time series of at most this size are read together, in blocks of up to [`BLOCK_BYTES`].
+/// A `.npy` file in Fortran order stores one grid point's time series after another. Series of at most this size are
+/// read several at a time, in blocks of up to [`BLOCK_BYTES`].
 const SHORT_SERIES_BYTES_MAX: u64 = 4 << 10;
 const BLOCK_BYTES: u64 = 256 << 10;
 
-/// Parses the header of an array, and describes its field.
+/// Parses the header of a `.npy` file. Returns the header, and a description of the file's grid and samples.
 ///
 /// # Errors
 /// If the file is malformed, or is not a field within the limits.

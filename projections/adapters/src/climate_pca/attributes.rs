@@ -29,7 +29,8 @@ pub struct Decoding {
     pub valid: Option<(f64, f64)>,
 }
 
-/// `scale_factor` and `add_offset`, and whether each is applied in single precision.
+/// How a packed NetCDF variable is unpacked: its `scale_factor` and `add_offset`, and whether each is applied in single
+/// precision.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Packing {
     scale: f64,
@@ -39,7 +40,7 @@ pub struct Packing {
 }
 
 impl Decoding {
-    /// Returns the decoding of values that are stored as they are.
+    /// Returns a decoding that leaves the stored values unchanged: no scaling, no fill values and no valid range.
     pub fn plain(number: Number) -> Decoding {
         Decoding { number, packing: None, missing: Vec::new(), valid: None }
     }

@@ -11,7 +11,8 @@ const DAY: i64 = 86_400;
 /// Maximum magnitude of a time: about 300,000 years.
 pub const TIME_MAX: i64 = 10_000_000_000_000;
 const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
-/// The units of CDO's absolute time axes, in lowercase, by the number of parts of the date that they omit.
+/// The units, in lowercase, of time axes that write the date as digits, as the Climate Data Operators (CDO) do. The
+/// index in this array is the number of date parts (day, then month) that the unit omits.
 const ABSOLUTE_UNITS: [&str; 3] = ["day as %y%m%d.%f", "month as %y%m.%f", "year as %y.%f"];
 
 /// A calendar of the CF conventions.
@@ -97,8 +98,9 @@ impl Calendar {
         (year, month, (time - self.start_of(year, month, 1)) / DAY + 1)
     }
 
-    /// Returns the time of a number such as 20000131.75. `omitted` is 1 if its digits lack the day, and 2 if they lack
-    /// the month too.
+    /// Converts a date that is written as a number, such as 20000131.75 for 18:00 on 31 January 2000, to seconds since
+    /// year 0. `omitted` is 1 if the digits lack the day, and 2 if they lack the month too. Returns `None` if the date
+    /// is invalid.
     fn absolute(self, value: f64, omitted: u32) -> Option<i64> {
         if !(0.0..1e10).contains(&value) {
             return None;
@@ -170,8 +172,8 @@ impl Times {
     }
 }
 
-/// Parses a lowercase timestamp such as `1-1-1 00:00:0.0` or `2000-01-01t06:00+09:00` into its date and the seconds
-/// from there in UTC.
+/// Parses a lowercase timestamp such as `1-1-1 00:00:0.0` or `2000-01-01t06:00+09:00`. Returns its year, month and day,
+/// and the seconds since midnight UTC of that date.
 fn parse_reference(text: &str) -> Option<([i64; 3], f64)> {
     let text = text.trim_end_matches("utc").trim_end_matches("gmt").trim_end_matches('z');
     let (date, clock) = text.split_once([' ', 't']).unwrap_or((text, ""));

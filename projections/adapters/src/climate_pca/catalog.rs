@@ -1,4 +1,5 @@
-//! Combines the descriptions of all files into the *catalog*: what later stages need besides the values.
+//! Combines the descriptions of all input files into the *catalog*, which holds what the later stages need besides the
+//! data values: the grid, weights, times and unit conversions.
 
 use super::calendar::Times;
 use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
@@ -16,12 +17,14 @@ use forge_event::{Digest, FailureCode};
 use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of means: grid points times groups of samples.
+/// Maximum total number of means and trend slopes that a job may compute: the number of grid points times the number of
+/// means and trends at each point.
 pub const MEANS_MAX: u64 = 1 << 29;
 /// Maximum number of different warnings about individual files.
 const FILE_WARNINGS_MAX: usize = 16;
 
-/// The samples of one member, and the conversion of its values to the units of the first.
+/// The range of samples that belongs to one member (an input file, or one ensemble member within a file). `scale` and
+/// `offset` convert its values to the units of the first file.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Span {
     /// The index of the input file.
@@ -32,25 +35,29 @@ pub struct Span {
     pub offset: f64,
 }
 
-/// What the stages after the conversion need to know about the input, besides its values.
+/// Everything that the later stages need to know about the input files besides their values, such as the grid, weights,
+/// times and units.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Catalog {
     pub size: Size,
-    /// The first member's grid, which the outputs use.
+    /// The first input file's grid, which the outputs use.
     pub grid: Grid,
-    /// For each point in canonical order, its index in the outputs and its weight, which is NaN if it is unknown.
+    /// For each grid point, in the order in which the converted data stores them, the point's index in the outputs.
+    /// `weights` has each point's weight in the same order, or NaN if it is unknown.
     pub order: Vec<u32>,
     pub weights: Vec<f64>,
     pub spans: Vec<Span>,
-    /// For each sample, the group whose mean is subtracted.
+    /// For each sample, the index of the group of samples whose mean is subtracted from it, such as all Januaries.
     pub groups: Vec<u32>,
     /// If trends are removed, the time of each sample minus the mean time of its group.
     pub trend_times: Vec<f64>,
     pub times: Option<Times>,
-    /// The covariance divisor.
+    /// The number that sums of squares are divided by to get covariances: the number of samples, less the degrees of
+    /// freedom that `ddof` removes.
     pub divisor: u64,
     pub units: String,
-    /// The coarsest [`Contents::resolution`].
+    /// The largest spacing between representable values in any input file (see [`Contents::resolution`]), in the first
+    /// file's units. A mode whose variance could be due to this rounding gets a warning.
     pub resolution: f64,
     pub warnings: Vec<String>,
 }
@@ -134,19 +141,21 @@ impl Catalog {
         })
     }
 
-    /// Returns the index of the member that a sample belongs to.
+    /// Returns the index of the member (an input file, or one ensemble member within a file) that a sample belongs to.
     pub fn member_of(&self, sample: u64) -> usize {
         self.spans.partition_point(|span| span.first <= sample) - 1
     }
 
-    /// Returns the coefficient that is a sample's slope and the time to multiply it by, if trends are removed.
+    /// Returns what is needed to remove the trend from a sample: the index of the trend's slope among the values fitted
+    /// at each grid point, and the time to multiply the slope by. Returns `None` if the job removes no trends.
     pub fn trend_of(&self, sample: u64) -> Option<(u32, f64)> {
         let time = *self.trend_times.get(sample as usize)?;
         let trend = if self.size.trends > 1 { self.member_of(sample) } else { 0 };
         Some((self.size.groups as u32 + trend as u32, time))
     }
 
-    /// Rearranges one value per point from canonical order into that of the outputs.
+    /// Reorders one value per grid point from the internal (canonical) order into the order of the outputs, which is
+    /// that of the first input file.
     pub fn in_output_order(&self, values: impl Iterator<Item = f64>) -> Vec<f64> {
         let mut arranged = vec![0.0; self.order.len()];
         for (index, value) in self.order.iter().zip(values) {
@@ -164,13 +173,13 @@ pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
 /// Checks that the files' latitudes can give each grid point one weight.
 fn check_fixed_latitudes(members: &Members, files: &[Contents]) -> Result<(), SpecFault> {
     let Some(index) = files.iter().position(|file| file.has_moving_latitudes) else { return Ok(()) };
-    let detail = "its latitudes differ between samples, but a grid point can have only one weight";
+    let detail = "the file's latitudes differ between samples, but a grid point can have only one weight";
     let fix = "regrid the samples to a fixed grid, or set `weights=none`";
     Err(members.blame(index, field_fault("/spec/weights", FailureCode::LatDiffers, detail, fix)))
 }
 
-/// Compares each file with the first. Returns each member's span (its range of samples and its unit conversion), and the
-/// warnings about individual files.
+/// Compares each input file with the first. Returns the range of samples and the unit conversion of each member (a
+/// file, or one ensemble member within a file), and the warnings about individual files.
 fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
     let reference = &files[0];
     let mut seen_blobs = BTreeSet::new();
@@ -226,7 +235,8 @@ fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
 fn size(spec: &Spec, members: &Members, spans: &[Span], points: u64, groups: u64) -> Result<Size, SpecFault> {
     let samples: u64 = spans.iter().map(|span| span.samples).sum();
     if samples == groups {
-        let detail = "every sample would be its own mean, so all anomalies would be zero";
+        let detail =
+            "every sample would be its own mean, so all anomalies would be zero; each mean needs at least two samples";
         let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
         return Err(field_fault(members.pointer(), FailureCode::TooFewSamples, detail, fix));
     }
@@ -260,7 +270,7 @@ fn size(spec: &Spec, members: &Members, spans: &[Span], points: u64, groups: u64
     let limit_mib = memory::SOLVER_BYTES_MAX >> 20;
     if needed_mib > limit_mib {
         let detail =
-            format!("{} modes of this field need {needed_mib} MiB of memory; the limit is {limit_mib}", size.modes);
+            format!("{} modes of this field need {needed_mib} MiB of memory; the limit is {limit_mib} MiB", size.modes);
         return Err(field_fault(
             "/spec/modes",
             FailureCode::TooLarge,
@@ -286,7 +296,8 @@ fn latitudes_of(blob: &Digest, grid: &Grid, blobs: &dyn Blobs) -> Result<Coordin
     Ok(Coordinate { name: "lat".into(), units: "degrees_north".into(), axes, values })
 }
 
-/// Returns the weight of each point in canonical order.
+/// Returns the weight by which each grid point's anomalies are multiplied, which depends on its latitude. The points
+/// are in canonical order (latitude and longitude last, and every coordinate ascending).
 fn weights(
     spec: &Spec,
     grid: &Grid,

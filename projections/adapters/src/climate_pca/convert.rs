@@ -1,6 +1,8 @@
-//! The hub's side of the conversion, in which agents rewrite the input files as [`Piece`]s.
+//! The hub's side of the conversion stages, in which agents rewrite the input files as [`Piece`]s: blobs of plain
+//! floats with one row per sample.
 //!
-//! A shard converts a *run* of consecutive files. The runs depend only on the files, so that errors do too.
+//! A shard converts a *run* of consecutive files. The files alone determine how they are split into runs, so the same
+//! files always produce the same errors.
 
 use super::annotations::Annotations;
 use super::area::{self, AreaFile};
@@ -20,15 +22,16 @@ use forge_spec::encoding::{at_most, decode};
 use forge_spec::faults::FileFault;
 use serde::{Deserialize, Serialize};
 
-/// Maximum size of a piece. An agent holds one in memory.
+/// Maximum size of a piece, which is a blob of samples that have been converted to plain floats. An agent holds a whole
+/// piece in memory.
 pub const PIECE_BYTES_MAX: u64 = 64 << 20;
-/// Maximum number of converted blobs (pieces) per job, whose plan lists them all, and per conversion shard.
+/// Maximum number of pieces (blobs of converted samples) per job. The plans of the later stages list them all.
 pub const PIECES_MAX: usize = 1400;
-/// Maximum number of pieces that one shard of the conversion stage may produce.
+/// Maximum number of pieces (blobs of converted samples) that one shard may produce from its input files.
 pub const RUN_PIECES_MAX: usize = 512;
 /// Maximum total size of the input files.
 pub const INPUT_BYTES_MAX: u64 = 48 << 30;
-/// Stored values are read in slabs of about this size.
+/// The values in an input file are read in blocks of about this size.
 pub const SLAB_BYTES: u64 = 32 << 20;
 const LISTING_BYTES_MAX: u64 = 192 << 20;
 /// What one conversion shard may upload. This can far exceed the size of its input files, because HDF5 compresses and
@@ -38,18 +41,19 @@ pub const UPLOAD_LIMIT: UploadLimit = UploadLimit {
     blobs: 1 + RUN_PIECES_MAX as u64,
 };
 
-/// A run (the files that one shard converts) ends once it has this many files or bytes, or a larger share of the total
-/// than one in [`RUN_SHARES`].
+/// A run (the files that one shard converts) ends once it has `RUN_FILES` files or `RUN_BYTES` bytes. For a large
+/// input, each limit is raised to the total divided by [`RUN_SHARES`].
 const RUN_FILES: usize = 32;
 const RUN_BYTES: u64 = 32 << 20;
 const RUN_SHARES: usize = 128;
 const RUN_FILES_MAX: usize = FILES_MAX / RUN_SHARES;
-/// Maximum number of files per stage, which its plan lists.
+/// Maximum number of input files that one stage converts. The stage's plan lists them all.
 const STAGE_FILES_MAX: usize = 1024;
 /// Maximum number of files that the hub opens at submission.
 const CHECKED_FILES_MAX: usize = 512;
 
-/// What a conversion shard found.
+/// What a shard reports about the input files that it converted: their grid, their contents, and the blobs that hold
+/// the converted data.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Listing {
     /// The grid of the first file, which the others match.
@@ -58,14 +62,16 @@ pub struct Listing {
     pub files: Vec<Contents>,
     #[serde(deserialize_with = "at_most::<_, _, RUN_PIECES_MAX>")]
     pub pieces: Vec<Piece>,
-    /// The area of each point in canonical order, if this shard read them.
+    /// The user's cell area for each grid point, in the order of the converted data, or `None` if this shard did not
+    /// read any areas.
     pub areas: Option<Vec<f64>>,
-    /// The joined annotations of the files.
+    /// The combined metadata of the files, to be copied to the NetCDF output.
     pub annotations: Annotations,
 }
 
 impl Listing {
-    /// Reads a listing, or returns `None` if it is malformed. `held_bytes` is the memory that the caller holds.
+    /// Reads a shard's report about the files that it converted, or returns `None` if the report is malformed.
+    /// `held_bytes` is the memory that the caller already uses, which is included in the memory that this reserves.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -89,7 +95,8 @@ impl Listing {
     }
 }
 
-/// Returns the largest slab that is read from a NetCDF-4 file, which is also the largest chunk that it may have.
+/// Returns the maximum number of bytes that are read at a time from a NetCDF-4 file of this size. That is also the
+/// largest HDF5 chunk that the file may have.
 pub fn hdf5_slab_bytes_max(file_bytes: u64) -> u64 {
     file_bytes.saturating_mul(16).clamp(48 << 20, 256 << 20)
 }
@@ -98,7 +105,7 @@ fn unreadable(members: &Members, index: usize) -> impl Fn(Fault) -> SpecFault {
     move |fault| members.blame(index, FileFault::from(fault).at(""))
 }
 
-/// Returns the size of each member.
+/// Returns the size of each input file, and checks that the total is within the limit.
 fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     let sizes = members
         .files
@@ -108,7 +115,7 @@ fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     let sizes: Vec<u64> = sizes.collect::<Result<_, _>>()?;
     let total: u64 = sizes.iter().sum();
     if total > INPUT_BYTES_MAX {
-        let detail = format!("the files have {total} bytes in total; the limit is {INPUT_BYTES_MAX}");
+        let detail = format!("the input files have {total} bytes in total; the limit is {INPUT_BYTES_MAX}");
         return Err(field_fault(
             members.pointer(),
             FailureCode::TooLarge,
@@ -119,7 +126,7 @@ fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     Ok(sizes)
 }
 
-/// Returns the format of a member.
+/// Returns the format of the input file with this index.
 fn format_of(spec: &Spec, members: &Members, index: usize, blobs: &dyn Blobs) -> Result<Format, SpecFault> {
     let (blob, _) = &members.files[index];
     Format::of(blobs, blob, spec.layout).map_err(|fault| members.blame(index, fault.at("")))
@@ -211,7 +218,8 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
     Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
 }
 
-/// What the conversion found in all files.
+/// The combined outcome of converting all input files: their description, the blobs of converted data, and the metadata
+/// for the NetCDF output.
 pub struct Combined {
     pub catalog: Catalog,
     pub pieces: Vec<Piece>,
@@ -251,7 +259,10 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
         files.extend(listing.files);
         pieces.extend(listing.pieces);
         if pieces.len() > PIECES_MAX {
-            let detail = format!("the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB", PIECE_BYTES_MAX >> 20);
+            let detail = format!(
+                "the uncompressed input data exceeds the limit of {PIECES_MAX} pieces of up to {} MiB each",
+                PIECE_BYTES_MAX >> 20
+            );
             return Err(Fault::new(FailureCode::TooLarge, detail));
         }
     }

@@ -1,4 +1,5 @@
-//! The reduction: judges the solution, and writes the output files and the result document.
+//! The last step of a `climate_pca` job: checks that the computed modes are usable, and writes the output files and the
+//! result document.
 
 use super::annotations::Annotations;
 use super::anomalies::{Anomalies, bytes_of};
@@ -112,7 +113,8 @@ fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -
     })
 }
 
-/// Returns the annotations for the NetCDF output. They are not in the catalog, because every shard loads that.
+/// Returns the input files' metadata that is copied to the NetCDF output. It is read again from the results of the
+/// conversion stages. Storing it in the catalog would make every shard load it.
 fn annotations(spec: &Spec, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Annotations, Fault> {
     if !spec.wants(Output::Netcdf) {
         return Ok(Annotations::default());

@@ -28,7 +28,11 @@ pub fn describe() -> Kind {
                 Type::Enum(&["npy", "netcdf"]),
                 "File format, detected by default. `netcdf` covers both classic NetCDF and NetCDF-4.",
             ),
-            optional("var", Type::String, "NetCDF variable. Defaults to the field with the most dimensions."),
+            optional(
+                "var",
+                Type::String,
+                "NetCDF variable to analyse. Defaults to the data variable with the most dimensions.",
+            ),
             optional(
                 "lat",
                 Type::AnyOf(vec![Type::Enum(&["from_file"]), Type::Blob]),
@@ -50,7 +54,8 @@ pub fn describe() -> Kind {
             optional(
                 "area_var",
                 Type::String,
-                "NetCDF variable with the cell areas: in `area` if that is given, and otherwise in the first member.",
+                "NetCDF variable with the cell areas: in `area` if that is given, and otherwise in the first input \
+                 file.",
             ),
             with_default(
                 "center",
@@ -82,7 +87,7 @@ pub fn describe() -> Kind {
             optional(
                 "modes",
                 Type::Integer(1..=MODES_MAX),
-                "Number of leading EOFs to compute. Defaults to 10, or to as many as the data has.",
+                "Number of leading EOFs to compute. Defaults to 10, or to fewer if the data does not have that many.",
             ),
             with_default(
                 "mask",

@@ -19,7 +19,7 @@ pub const AXES_MAX: usize = 3;
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Tolerance for longitudes just below 0 and latitudes just beyond ±90, because some files store rounded values.
 pub const ROUNDING_DEGREES: f64 = 1e-3;
-/// The spacing of a regular grid varies by at most this factor.
+/// A grid counts as evenly spaced if the spacing along each axis varies by at most this factor.
 const STRETCH_MAX: f64 = 1.2;
 
 /// The spatial axes and coordinates of a field.
@@ -28,7 +28,7 @@ pub struct Grid {
     /// The name and length of each axis of a sample, in the file's order.
     #[serde(deserialize_with = "at_most::<_, _, AXES_MAX>")]
     pub axes: Vec<(String, u64)>,
-    /// In degrees north and east.
+    /// The latitudes in degrees north, if the file has any. `longitude` is in degrees east.
     pub latitude: Option<Coordinate>,
     pub longitude: Option<Coordinate>,
     /// The coordinates of other axes, such as levels.
@@ -95,7 +95,8 @@ impl Grid {
             && texts.chain(self.axes.iter().map(|(name, _)| name)).all(|text| text.len() <= TEXT_BYTES_MAX)
     }
 
-    /// Returns the axes of latitude and longitude if they are distinct.
+    /// Returns the axes of latitude and of longitude, or `None` unless each is one-dimensional and has an axis of its
+    /// own.
     pub fn rectilinear_axes(&self) -> Option<[usize; 2]> {
         let axes = [self.latitude.as_ref()?.axis()?, self.longitude.as_ref()?.axis()?];
         Some(axes).filter(|[rows, columns]| rows != columns)
@@ -120,7 +121,8 @@ impl Grid {
         self.latitude.iter().chain(&self.longitude).all(|angles| angles.axes.len() <= 1 && is_evenly_spaced(angles))
     }
 
-    /// Returns the axes in canonical order, each with its indices in canonical order.
+    /// Returns the order in which the grid's points are stored after conversion: the axes with latitude and longitude
+    /// last, each with its indices sorted so that its coordinate ascends.
     fn canonical(&self) -> Vec<(usize, Vec<usize>)> {
         // The axes of a rectilinear latitude and longitude go last, and the others keep their order.
         let lat_lon_axes = self.rectilinear_axes();
@@ -144,7 +146,8 @@ impl Grid {
         axes.into_iter().map(with_ascending_indices).collect()
     }
 
-    /// Returns, for each point in canonical order, its index in a row-major array over the axes `spanned`.
+    /// Returns each grid point's index in a row-major array over the axes `spanned`. The points are listed in canonical
+    /// order (latitude and longitude last, and every coordinate ascending).
     pub fn indices(&self, spanned: &[usize]) -> Vec<u32> {
         let mut offsets = vec![0];
         // Expand the offsets one axis at a time. An axis that the array lacks has stride 0, so its values repeat.
@@ -162,14 +165,15 @@ impl Grid {
         offsets
     }
 
-    /// Returns, for each point in canonical order, its index in a sample in the file's order.
+    /// Returns each grid point's index within a sample as the file stores it. The points are listed in canonical order
+    /// (latitude and longitude last, and every coordinate ascending).
     pub fn order(&self, is_fortran: bool) -> Vec<u32> {
         let axes = 0..self.axes.len();
         let slowest_first: Vec<usize> = if is_fortran { axes.rev().collect() } else { axes.collect() };
         self.indices(&slowest_first)
     }
 
-    /// Checks that another file's grid has the same points in canonical order.
+    /// Checks that another file's grid has the same points, although the file may store them in a different order.
     ///
     /// # Errors
     /// `shape_differs`, `lat_differs`, `lon_differs` or `coordinate_differs`.
@@ -185,7 +189,8 @@ impl Grid {
         // Axes may have other names, but a name that both grids use must be in the same position.
         let is_moved = |(index, name): (usize, &String)| our_names.contains(name) && our_names[index] != *name;
         if our_lengths != their_lengths || their_names.iter().enumerate().any(is_moved) {
-            let detail = format!("its grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
+            let detail =
+                format!("the file's grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
             return differs(FailureCode::ShapeDiffers, detail);
         }
         let mut pairs = vec![
@@ -205,7 +210,10 @@ impl Grid {
                 (None, None) => {}
                 (Some(ours), Some(theirs)) if self.are_near(ours, other, theirs, code == FailureCode::LonDiffers) => {}
                 (Some(named), _) | (_, Some(named)) => {
-                    return differs(code, format!("its {what} (`{}`) do not match those of earlier files", named.name));
+                    return differs(
+                        code,
+                        format!("the file's {what} (`{}`) do not match those of earlier files", named.name),
+                    );
                 }
             }
         }

@@ -17,7 +17,8 @@ const GAP_RATIO: f64 = 1.5;
 /// Maximum number of coordinates stored per axis, which is enough for any map.
 pub const CELLS_MAX: usize = 360;
 
-/// The shape of a sample and, if known, its coordinates.
+/// What is needed to draw a grid as a map: its shape and, if they are known, a subsample of its latitudes and
+/// longitudes.
 ///
 /// It is stored in the plan of the solve stage, because maps are drawn after the job's intermediate blobs are deleted.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -54,7 +55,8 @@ impl Outline {
     }
 }
 
-/// Returns the pixel layout of an EOF on `grid`, with notes for the reader if it is not simply a map.
+/// Returns the pixel layout for drawing a mode's spatial pattern (EOF) on `grid`. Also returns notes to show with the
+/// picture, for example if the grid has no latitudes or several levels.
 pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     let shape: Vec<usize> = grid.shape.iter().map(|length| *length as usize).collect();
     // A one-dimensional list of points, such as stations, is not a map.

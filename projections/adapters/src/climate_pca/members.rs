@@ -15,7 +15,7 @@ pub const MANIFEST_BYTES_MAX: u64 = 8 << 20;
 /// Names are cut to this length in messages.
 const NAME_CHARS_MAX: usize = 120;
 
-/// The input files in order. A name is empty if it is not known.
+/// The job's input files in order, each with its digest and its name. The name is empty unless a manifest gives one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Members {
     pub files: Vec<(Digest, String)>,
@@ -27,7 +27,8 @@ pub fn field_fault(pointer: &str, code: FailureCode, detail: impl Into<String>, 
     SpecFault { pointer: pointer.into(), code, detail: detail.into(), fix: Some(fix.into()) }
 }
 
-/// Builds an error in the input files, whose pointer [`Members`] fills in.
+/// Builds an error about an input file. Its JSON pointer is left empty, for [`Members`] to fill in once it is known
+/// which file is at fault.
 pub fn file_fault(code: FailureCode, detail: impl Into<String>, fix: impl Into<String>) -> SpecFault {
     field_fault("", code, detail, fix)
 }
@@ -44,7 +45,7 @@ pub fn unnamed(index: usize) -> String {
 }
 
 impl Members {
-    /// Lists the members of a spec.
+    /// Lists the input files of a spec, from its `members` or its manifest.
     ///
     /// # Errors
     /// See [`Members::of_manifest`].
@@ -100,7 +101,7 @@ impl Members {
         }
     }
 
-    /// Returns the pointer to the field that lists the members.
+    /// Returns the JSON pointer of the spec field that lists the input files.
     pub fn pointer(&self) -> &'static str {
         if self.is_manifest { "/spec/manifest" } else { "/spec/members" }
     }

@@ -17,11 +17,13 @@ use forge_event::Resources;
 
 /// The most memory that the solve stage may need.
 pub const SOLVER_BYTES_MAX: u64 = 4 << 30;
-/// Memory per grid point: its coordinates in two files, its weight, its place in canonical order, and a few rows of Y.
+/// Memory per grid point: its coordinates in two files, its weight, its index in the sorted grid, and its entries in a
+/// few rows of the anomaly matrix.
 pub const POINT_BYTES: u64 = 112;
-/// Memory per sample: its time and group, their sorted copies, and a few columns of Y.
+/// Memory per sample: its time, the index of its mean, sorted copies of both, and its entries in a few columns of the
+/// anomaly matrix.
 const SAMPLE_BYTES: u64 = 112;
-/// Y is read in blocks of at most this many entries.
+/// The anomaly matrix is read in blocks of at most this many entries.
 pub const BLOCK_ENTRIES: u64 = 1 << 19;
 const DOUBLE: u64 = 8;
 /// Memory for the packed operands of a matrix product.
@@ -29,7 +31,8 @@ const GEMM_BYTES: u64 = 12 << 20;
 const MEMBERS: MemoryCause =
     MemoryCause { pointer: "/spec/members", fix: "use a coarser grid, a smaller region or fewer samples" };
 
-/// Reserves memory on the hub, in steps, because the work starts again whenever it has to wait for more.
+/// Reserves memory on the hub, unless the amount is small. The amount is rounded up to a multiple of 16 MiB, because
+/// the work starts again whenever it has to wait for more memory.
 ///
 /// # Errors
 /// See [`Blobs::reserve`].
@@ -42,18 +45,20 @@ pub fn members_bytes(members: &Members) -> u64 {
     members.files.iter().map(|(_, name)| 256 + 2 * name.len() as u64).sum()
 }
 
-/// Returns the memory for decoding a listing and comparing its grid. A timestamp encoded in one byte takes eight when
-/// decoded.
+/// Returns the memory for decoding a conversion shard's report on its files, and for comparing the grid in that report.
+/// A timestamp encoded in one byte takes eight when decoded.
 pub fn listing_bytes(encoded_bytes: u64) -> u64 {
     25 * encoded_bytes.min(4 << 20) + 8 * encoded_bytes
 }
 
-/// Returns the memory for annotations of this size, those that are joined with them, and an encoded copy of each.
+/// Returns the memory for merging this many bytes of the input files' metadata. It covers that metadata, as much again
+/// from the next files, and an encoded copy of each.
 pub fn annotations_bytes(bytes: u64) -> u64 {
     4 * bytes
 }
 
-/// Returns the memory for a catalog and a few rows and columns of Y, which covers all of the hub's work but the PCs.
+/// Returns the memory for the description of the input (the catalog) and a few rows and columns of the anomaly matrix.
+/// That covers all of the hub's work except writing the principal components.
 pub fn catalog_bytes(samples: u64, points: u64) -> u64 {
     SAMPLE_BYTES * samples + POINT_BYTES * points
 }

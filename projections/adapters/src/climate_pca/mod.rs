@@ -1,4 +1,5 @@
-//! The `climate_pca` kind: EOF analysis of gridded climate data from a single run or an ensemble.
+//! The `climate_pca` kind: empirical orthogonal function (EOF) analysis, that is, principal component analysis, of
+//! gridded climate data from a single run or an ensemble.
 //!
 //! A *member* is an input file, or one index of its member dimension if it has one. A *sample* is one time step of one
 //! member, and a *point* one grid point. Y is the samples × points matrix of weighted anomalies, member by member.
@@ -58,7 +59,8 @@ use serde_json::Value;
 use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
 
-/// Codes of errors in an input file, whose messages include the fix.
+/// The failure codes for a defect in an input file. Such a failure is not retried, and its message already says how to
+/// fix the file.
 pub const FILE_FAULTS: [FailureCode; 17] = [
     FailureCode::BadArea,
     FailureCode::BadPacking,
@@ -83,27 +85,32 @@ pub const FILE_FAULTS: [FailureCode; 17] = [
 const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
     (
         FailureCode::Crashed,
-        "the file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again",
+        "the NetCDF file is corrupt or its groups form a cycle; rewrite it with `nccopy` and upload it again",
     ),
     (
         FailureCode::OutOfMemory,
-        "the file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable without compression (`nccopy -d 0 -V NAME`)",
+        "the NetCDF file is corrupt, or its chunks or time steps are very large for its size; rewrite the variable \
+         without compression (`nccopy -d 0 -V NAME`)",
     ),
     (
         FailureCode::DiskLimit,
-        "a time step is very large for the size of the file; rewrite it without compression (`nccopy -d 0`)",
+        "a time step is very large for the size of the NetCDF file; rewrite the file without compression (`nccopy -d \
+         0`)",
     ),
-    (FailureCode::TimeLimit, "the file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`"),
+    (
+        FailureCode::TimeLimit,
+        "the NetCDF file is corrupt or has very many groups; extract the variable with `nccopy -V NAME`",
+    ),
 ];
-/// Faults in the values of a field, with the advice for each.
+/// The failure codes for problems with the data values, each with advice for the user.
 const DATA_FAULTS: [(FailureCode, &str); 7] = [
     (FailureCode::AllMasked, "remove the samples that are entirely missing"),
     (FailureCode::InfiniteValue, "mark missing data with NaN, or set `mask=fill`"),
-    (FailureCode::MaskDiffers, "set `strict=false`"),
+    (FailureCode::MaskDiffers, "set `strict=false` to leave out the grid points with missing values"),
     (FailureCode::NotConverged, "request fewer modes"),
     (FailureCode::RankDeficient, "check that `var` varies in time, or request fewer modes"),
     (FailureCode::TooLarge, "split large files by time, or use a coarser grid or fewer samples"),
-    (FailureCode::ValueTooLarge, "if it is a fill value, declare it as `_FillValue`"),
+    (FailureCode::ValueTooLarge, "if the large value is a fill value, declare it as `_FillValue`"),
 ];
 
 /// Adapter for the `climate_pca` kind.

@@ -1,4 +1,5 @@
-//! Judges the modes of a solution: whether they exist, have converged and stand out from the input's rounding.
+//! Checks the computed modes (principal components): that there are any, that they have converged, and that they are
+//! larger than the rounding noise of the input.
 
 use super::catalog::{Catalog, strict_fault};
 use super::members::{Members, job_fault};
@@ -10,12 +11,13 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
 
-/// A residual above this fraction of its eigenvalue is reported. It bounds the relative error of the eigenvalue.
+/// A mode gets a warning if its residual exceeds this fraction of its eigenvalue. The fraction bounds the relative
+/// error of the eigenvalue.
 const RESIDUAL_WARNING: f64 = 1e-6;
-/// A residual above this fraction fails the job.
+/// The job fails as not converged if a mode's residual exceeds this fraction of its eigenvalue.
 const RESIDUAL_MAX: f64 = 1e-2;
 
-/// Returns the warnings about a solution.
+/// Checks that the computed modes have converged and are not just rounding noise, and returns the warnings about them.
 ///
 /// # Errors
 /// `rank_deficient` if there is no variance, `not_converged`, or any warning if the spec is `strict`.
@@ -25,7 +27,10 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
     let values_and_residuals =
         (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let Some((largest, _)) = values_and_residuals.first() else {
-        return Err(Fault::new(FailureCode::RankDeficient, "all anomalies are zero"));
+        return Err(Fault::new(
+            FailureCode::RankDeficient,
+            "all anomalies are zero, so there is no variance to analyse",
+        ));
     };
     let mut warnings = Vec::new();
     if let Some(modes) = spec.modes

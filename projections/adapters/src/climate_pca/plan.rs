@@ -26,14 +26,16 @@ use forge_spec::results::format::counted;
 pub const MEAN_SHARDS_MAX: u64 = 64;
 /// Maximum number of tiles along a side of the Gram matrix. Later plans list their results.
 pub const TILES_MAX: u64 = 16;
-/// Maximum number of means per shard.
+/// Maximum number of means and trend slopes that one shard computes.
 const SHARD_MEANS_MAX: u64 = 1 << 23;
-/// Maximum side of a tile.
+/// Maximum side length of a tile, the square block of the Gram matrix that one shard computes.
 const EDGE_MAX: u64 = 512;
-/// Minimum shard sizes. A smaller shard would spend most of its time reading, which its price does not cover.
+/// Minimum number of grid points in a shard that computes means. `EDGE_MIN` is the minimum side of a tile of the Gram
+/// matrix. A smaller shard would spend most of its time reading, which its price does not cover.
 const MEAN_POINTS_MIN: u64 = 2048;
 const EDGE_MIN: u64 = 192;
-/// Up to this many entries of Y, reading takes negligible time, and the client may choose smaller shards.
+/// If the anomaly matrix has at most this many entries, reading it takes negligible time, so the client may choose
+/// shards below the usual minimum size.
 const SMALL_ENTRIES_MAX: u64 = 1 << 16;
 
 /// Conversion time per byte of a file, and per NetCDF file for starting its sandbox.
@@ -42,11 +44,12 @@ const HDF5_BYTE_NS: u64 = 10;
 const SANDBOX_NS: u64 = 10_000_000;
 /// The least conversion time per value of a NetCDF-4 file, however well it is compressed.
 const HDF5_VALUE_NS: u64 = 20;
-/// Time to read one entry of Y.
+/// Time to read one entry of the anomaly matrix.
 const READ_NS: u64 = 2;
-/// Terms of a matrix product per nanosecond.
+/// Estimated number of multiply-adds per nanosecond in a matrix product.
 const TERMS_PER_NS: u64 = 12;
-/// The number of iterations that is charged for. A flat spectrum needs more, and a steep one fewer.
+/// The number of eigensolver iterations that a job is charged for. Data whose eigenvalues are close together needs
+/// more, and data whose eigenvalues fall steeply needs fewer.
 const ITERATIONS_TYPICAL: u64 = 12;
 
 /// Decodes a finished stage's results, in shard order.
@@ -156,7 +159,8 @@ fn next(
     Ok(Stage::Compute(matrix, step))
 }
 
-/// Returns a warning if some points are masked only because of gaps.
+/// Returns a warning if some grid points are excluded because they lack a value in some of the samples, or lack a
+/// weight. Points that are missing in every sample get no warning.
 ///
 /// # Errors
 /// If all points are masked, or there is a warning and the spec is `strict`.
@@ -233,7 +237,8 @@ fn conversion_ns<'a>(inputs: impl Iterator<Item = &'a Input>) -> u64 {
     inputs.map(file_ns).sum()
 }
 
-/// Returns the time for converting a file with these members that [`conversion_ns`] does not cover.
+/// Returns the part of a file's conversion time that [`conversion_ns`] cannot predict from the file's size:
+/// decompressing the values, and restarting the sandbox for each further ensemble member.
 fn unpaid_ns(input: &Input, members: &[Span], points: u64) -> u64 {
     // The sandbox is started again for each further member.
     let restarts_ns = (members.len() as u64 - 1) * SANDBOX_NS;

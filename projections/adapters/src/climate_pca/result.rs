@@ -14,9 +14,11 @@ use forge_spec::results::{Document, File, Float, Numbers, list_of, unsigned, war
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Number of leading modes that have columns of their own in a sweep.
+/// Number of leading modes whose eigenvalue and variance fraction get their own columns in the table of a parameter
+/// sweep.
 const NUMBERED_MODES_MAX: usize = 10;
-/// The principal components that are drawn: those of the modes that have a map.
+/// Labels for the principal components that a report plots, which are those of the modes whose spatial pattern is drawn
+/// as a map.
 const PC_LABELS: [&str; Heatmaps::SLICES_MAX] = ["PC 1", "PC 2", "PC 3", "PC 4", "PC 5", "PC 6"];
 
 /// The result document of a `climate_pca` job.
@@ -196,7 +198,8 @@ impl Document for ClimatePcaResult {
 }
 
 impl ClimatePcaResult {
-    /// Returns the source of the errors in reports, which also show documents that lack the optional errors.
+    /// Returns the fractions of variance in a form that can compute their standard errors. Reports recompute the errors
+    /// in this way, because the error fields of a document are optional.
     fn spectrum(&self) -> Spectrum {
         Spectrum::new(self.n, &self.variance_fraction)
     }

@@ -20,13 +20,15 @@ pub fn north_factor(samples: u64) -> f64 {
 pub struct Spectrum {
     samples: u64,
     fractions: Vec<f64>,
-    /// The fraction of the modes that were not computed, and an upper bound on the sum of their squared fractions.
+    /// The fraction of the variance that is in the modes that were not computed. `omitted_squares` is an upper bound on
+    /// the sum of those modes' squared fractions.
     omitted: f64,
     omitted_squares: f64,
 }
 
 impl Spectrum {
-    /// `fractions` are those of the leading modes, in descending order.
+    /// Creates the spectrum from the number of samples and the fractions of variance that the leading modes explain, in
+    /// descending order.
     pub fn new(samples: u64, fractions: &[Float]) -> Spectrum {
         let fractions: Vec<f64> = fractions.iter().map(|fraction| fraction.0).collect();
         let rest = 1.0 - fractions.iter().sum::<f64>();

@@ -1,7 +1,8 @@
-//! The result of the solve stage, a blob of doubles.
+//! The result of the solve stage, a blob of doubles. Y is the samples × points matrix of weighted anomalies.
 //!
-//! It starts with ‖Y‖², the sum of all eigenvalues of YᵀY. Each mode follows with its eigenvalue λ, its residual
-//! ‖YᵀY v − λ v‖, its principal component Y v and its EOF v, a unit vector in canonical order.
+//! The blob starts with ‖Y‖², the sum of all eigenvalues of YᵀY. Each mode follows with its eigenvalue λ, its residual
+//! ‖YᵀY v − λ v‖, its principal component Y v and its spatial pattern (EOF) v, a unit vector with the grid points in
+//! canonical order (see the `grid` module).
 
 use super::anomalies::doubles;
 use super::stage::Size;
@@ -12,7 +13,8 @@ use forge_event::Digest;
 /// Eigenvalues and residuals below this fraction of the largest eigenvalue are rounding error.
 pub const NEGLIGIBLE: f64 = 1e-11;
 
-/// A reader of a solution. Every method fails if the blob cannot be read.
+/// A reader of the blob in which the solve stage stores the computed modes. Every method fails if the blob cannot be
+/// read.
 #[derive(Clone, Copy)]
 pub struct Solution<'a> {
     blobs: &'a dyn Blobs,
@@ -41,7 +43,7 @@ impl<'a> Solution<'a> {
         doubles(self.blobs, &self.blob, length(self.size, mode) + first, count)
     }
 
-    /// Returns ‖Y‖².
+    /// Returns the sum of squares of the whole anomaly matrix, which equals the sum of all its eigenvalues.
     ///
     /// # Errors
     /// If a blob cannot be read.
@@ -65,7 +67,7 @@ impl<'a> Solution<'a> {
         self.read(mode, 2, self.size.samples)
     }
 
-    /// Returns a mode's EOF, with one value per grid point.
+    /// Returns a mode's spatial pattern (EOF), with one value per grid point.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -73,7 +75,8 @@ impl<'a> Solution<'a> {
         self.read(mode, 2 + self.size.samples, self.size.points)
     }
 
-    /// Returns the sum of PC · EOF over all modes, in order, at one sample and point.
+    /// Reconstructs the weighted anomaly at one sample and grid point from the modes. It is the sum, over all modes in
+    /// order, of the principal component times the spatial pattern.
     ///
     /// # Errors
     /// If a blob cannot be read.

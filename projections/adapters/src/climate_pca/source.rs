@@ -18,16 +18,17 @@ use forge_spec::encoding::at_most;
 use forge_spec::faults::{FileFault, excerpt};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of samples across all members.
+/// Maximum number of samples (time steps) across all input files and ensemble members.
 pub const SAMPLES_MAX: u64 = 1 << 22;
-/// Maximum number of members across all files.
+/// Maximum number of ensemble members across all input files.
 pub const ENSEMBLE_MAX: u64 = FILES_MAX as u64;
 /// Maximum number of warnings about one file.
 pub const WARNINGS_MAX: usize = 12;
 /// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
 const HDF5_SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
 const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
-/// A coordinate that has a time axis is compared in blocks of about this many values.
+/// To detect a grid that moves, a coordinate with a time axis is compared between time steps. It is read in blocks of
+/// about this many values.
 const COMPARED_VALUES_MAX: u64 = 1 << 20;
 
 /// What a file says about its samples.
@@ -35,7 +36,7 @@ const COMPARED_VALUES_MAX: u64 = 1 << 20;
 pub struct Contents {
     /// The number of time steps of all members together.
     pub samples: u64,
-    /// The length of the member dimension, or 1.
+    /// The number of ensemble members in the file, which is 1 if it has no such dimension.
     pub members: u64,
     /// The name of the analysed variable. Empty if unknown, like `units`.
     pub variable: String,
@@ -43,7 +44,7 @@ pub struct Contents {
     pub times: TimeAxis,
     /// Whether the latitudes differ between samples. Known after [`Source::inspect`].
     pub has_moving_latitudes: bool,
-    /// The coordinate of a vertical axis of length 1.
+    /// The vertical level of the data, such as a pressure or depth, if the file has just one.
     pub level: Option<f64>,
     /// The spacing of the values that the file can represent, or 0. Known after the conversion.
     pub resolution: f64,
@@ -57,7 +58,8 @@ impl Contents {
         self.samples / self.members
     }
 
-    /// Whether a description from an untrusted source is within the limits.
+    /// Whether this description of a file, which an untrusted agent has reported, is self-consistent and within the
+    /// limits.
     pub fn is_consistent(&self) -> bool {
         (1..=SAMPLES_MAX).contains(&self.samples)
             && (1..=ENSEMBLE_MAX).contains(&self.members)
@@ -73,19 +75,21 @@ impl Contents {
     }
 }
 
-/// The dimensions that count a field's samples, as indices into the header.
+/// The dimensions along which a NetCDF variable's samples lie, time and ensemble member, as indices into the header's
+/// dimensions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SampleAxes {
-    /// `None` if the field is a single sample.
+    /// The time dimension, or `None` if the variable is a single sample.
     pub time: Option<usize>,
     pub member: Option<usize>,
 }
 
-/// Restrictions of some axes of a variable, each to a range of indices.
+/// A selection from a NetCDF variable: pairs of an axis and the range of indices to read along it. Other axes are read
+/// in full.
 pub type Slab = [(usize, Range<u64>)];
 
 impl SampleAxes {
-    /// Whether a dimension is one of the two.
+    /// Whether a dimension is the time dimension or the dimension of ensemble members.
     pub fn contains(self, dimension: usize) -> bool {
         [self.time, self.member].contains(&Some(dimension))
     }
@@ -131,7 +135,7 @@ impl SampleAxes {
     }
 }
 
-/// The field in a file.
+/// Describes the variable to analyse in an input file: its grid, its samples, and how its values are stored.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Source {
     pub grid: Grid,
@@ -140,20 +144,23 @@ pub struct Source {
     /// The index of the variable in the header.
     pub variable: usize,
     pub axes: SampleAxes,
-    /// The number of separate runs that a sample is stored in, one for each index of the spatial axes before time.
+    /// The number of separate contiguous ranges in which the file stores one sample. There is one for each index of the
+    /// spatial axes that come before time.
     pub runs: u64,
     /// Whether the first axis of the grid varies fastest.
     pub is_fortran: bool,
-    /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between the two versions of a value.
+    /// ERA5 reanalysis files can store a final and a preliminary version of each value. If this file does, the number
+    /// of elements between the two versions.
     pub version_stride: Option<u64>,
     /// The index in the header of the coordinate that has the dates.
     pub time_variable: Option<usize>,
-    /// Empty until [`Source::inspect`] fills it in.
+    /// The file's metadata that is copied to the NetCDF output. Empty until [`Source::inspect`] fills it in.
     pub annotations: Annotations,
 }
 
 impl Source {
-    /// Adds what is read only once for each file: the annotations, and a warning if the grid moves.
+    /// Completes the description with what is read only once for each file: the metadata for the NetCDF output, and a
+    /// warning if the grid's coordinates differ between samples.
     ///
     /// # Errors
     /// See [`Dataset::read`].
@@ -215,7 +222,8 @@ impl Source {
         self.grid.points() * if self.version_stride.is_some() { 2 } else { 1 }
     }
 
-    /// Moves one value per point to the start of a decoded sample: the first version, unless it is missing.
+    /// If the file stores two versions of each value (final and preliminary ERA5 data), reduces a decoded sample to one
+    /// value per grid point, at the start of `sample`. The first version is used unless it is missing.
     pub fn merge_versions(&self, sample: &mut [f64]) {
         let Some(stride) = self.version_stride.map(|stride| stride as usize) else { return };
         for point in 0..sample.len() / 2 {
@@ -224,7 +232,8 @@ impl Source {
         }
     }
 
-    /// Reads the stored values of some samples, in the file's order. It stops early at the end of a member.
+    /// Reads the stored values of some samples, in the file's order. Returns fewer samples if the range extends past
+    /// the last time step of an ensemble member.
     ///
     /// # Errors
     /// See [`Dataset::read`].

@@ -18,7 +18,7 @@ pub const MODES_DEFAULT: u64 = 10;
 /// Maximum length of a variable name.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// File format of the members.
+/// The format of the input files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Layout {
@@ -94,7 +94,7 @@ pub struct Spec {
     pub var: Option<String>,
     pub lat: Option<Latitude>,
     pub weights: Option<Weights>,
-    /// The file of the cell areas. With only `area_var`, they are in the first member.
+    /// The file with the grid cell areas. If only `area_var` is set, the areas are read from the first input file.
     pub area: Option<Digest>,
     pub area_var: Option<String>,
     pub center: Center,
@@ -164,7 +164,7 @@ impl Spec {
             faults.add(
                 "/spec/weights",
                 FailureCode::Conflict,
-                "`weights` cannot be combined with cell areas",
+                "`weights` cannot be combined with cell areas (`area` or `area_var`)",
                 "remove `weights`",
             );
         }

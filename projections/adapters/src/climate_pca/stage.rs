@@ -12,7 +12,8 @@ use forge_event::{Digest, ShardIndex};
 use forge_spec::encoding::{decode, encode};
 use serde::{Deserialize, Serialize};
 
-/// Maximum order of a Gram matrix. A larger one is never formed.
+/// Maximum number of rows (and columns) of a Gram matrix. For a larger problem, the solver works on the anomaly matrix
+/// directly.
 pub const ORDER_MAX: u64 = 4096;
 
 /// The dimensions of the problem.
@@ -21,7 +22,8 @@ pub struct Size {
     pub samples: u64,
     /// The number of grid points, including masked ones.
     pub points: u64,
-    /// The number of means per point.
+    /// The number of means per grid point. Each group of samples, such as a calendar month or an ensemble member, has
+    /// its own mean.
     pub groups: u64,
     /// The number of linear trends per point: none, one, or one per member.
     pub trends: u64,
@@ -34,22 +36,25 @@ impl Size {
         self.groups + self.trends
     }
 
-    /// Whether the eigenproblem is that of Y Yᵀ (samples × samples) rather than Yᵀ Y (points × points).
+    /// Whether there are at most as many samples as grid points. If so, the solver uses the samples × samples Gram
+    /// matrix Y Yᵀ of the anomaly matrix Y, and otherwise the points × points matrix Yᵀ Y.
     pub fn is_dual(self) -> bool {
         self.samples <= self.points
     }
 
-    /// Returns the order of the eigenproblem.
+    /// Returns the number of rows (and columns) of the eigenproblem, which is the smaller of the numbers of samples and
+    /// of grid points.
     pub fn order(self) -> u64 {
         self.samples.min(self.points)
     }
 
-    /// Returns the number of terms in an entry of the Gram matrix.
+    /// Returns the length of the dot product that gives one entry of the Gram matrix.
     pub fn terms(self) -> u64 {
         self.samples.max(self.points)
     }
 
-    /// Returns the number of vectors that the eigensolver multiplies at a time. The extra ones speed up convergence.
+    /// Returns the number of vectors that the eigensolver multiplies at a time. It exceeds the number of modes, because
+    /// extra vectors speed up convergence.
     pub fn block(self) -> u64 {
         (self.modes + (self.modes / 4).max(6)).next_multiple_of(8)
     }
@@ -74,7 +79,7 @@ pub struct Conversion {
     pub selection: Selection,
     /// The manifest of input files. It is read only to name a file in an error.
     pub manifest: Option<Digest>,
-    /// For each shard, the index of its first member and its files.
+    /// For each shard, the index of its first input file within the job, and the files that it converts.
     pub runs: Vec<(usize, Vec<Input>)>,
     /// The number of conversion stages of the job.
     pub stages: u32,
@@ -82,7 +87,8 @@ pub struct Conversion {
 }
 
 impl Conversion {
-    /// Returns the file of the cell areas if this shard reads it.
+    /// Returns the file of the grid cell areas if this shard has to read it. Only the shard that converts the job's
+    /// first input file does.
     pub fn area_of(&self, shard: usize) -> Option<&AreaFile> {
         let area = self.area.as_ref()?;
         let (first_member, _) = self.runs[shard];
@@ -96,7 +102,9 @@ impl Conversion {
     }
 }
 
-/// Consecutive samples as little-endian floats: one row each, in canonical order, with NaN for missing values.
+/// A blob of converted input data. It holds consecutive samples as rows of little-endian floats, with NaN for missing
+/// values. The grid points of a row are in canonical order (latitude and longitude last, and every coordinate
+/// ascending).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Piece {
     pub blob: Digest,
@@ -110,11 +118,12 @@ pub struct Matrix {
     pub size: Size,
     pub catalog: Digest,
     pub pieces: Vec<Piece>,
-    /// The results of the mean stage: coefficients × `mean_points` doubles each, and fewer in the last.
+    /// The blobs that the shards of the mean stage produced. Each holds the means and trend slopes of `mean_points`
+    /// grid points as doubles, and the last may cover fewer points.
     pub means: Vec<Digest>,
     pub mean_points: u64,
-    /// The decompression time per grid point that the conversion's price, which is based on file size, did not cover.
-    /// The mean stage charges for it.
+    /// The time, per grid point, that agents spent decompressing the input and were not paid for, because the
+    /// conversion is priced by file size. It is added to the price of the mean stage.
     pub decompression_ns: u64,
 }
 
@@ -141,13 +150,14 @@ impl Matrix {
 /// What a stage after the conversion computes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// The means and trends, and with them the mask.
+    /// Computes the means and trends at each grid point, which also shows which points have missing values.
     Mean,
     /// The Gram matrix, in tiles of `edge` × `edge` entries.
     Gram { edge: u64 },
-    /// The modes, in one shard: from the Gram matrix's edge and tiles if there is one, and otherwise from Y itself.
+    /// Computes the modes, in one shard. `gram` has the tile size and the tiles of the Gram matrix. If it is `None`,
+    /// the solver works on the anomaly matrix directly.
     Solve { gram: Option<(u64, Vec<Digest>)>, outline: Outline },
-    /// One reconstructed file per member. `samples` has the length of each.
+    /// Reconstructs the data from the modes, with one file per member. `samples` has each member's number of samples.
     Reconstruct { solution: Digest, samples: Vec<u64> },
 }
 
@@ -219,8 +229,8 @@ pub struct Payload {
     pub shard: ShardIndex,
 }
 
-/// The result of a shard: a [`Listing`](super::convert::Listing) followed by its pieces for a conversion, and otherwise
-/// a single blob.
+/// The blobs that a shard produced. For a conversion, they are a [`Listing`](super::convert::Listing) that describes
+/// the input files, followed by the blobs of converted data. Any other shard has a single blob.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult(pub Vec<Digest>);
 

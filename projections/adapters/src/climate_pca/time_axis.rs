@@ -21,7 +21,8 @@ pub enum TimeAxis {
         units: String,
         values: Vec<f64>,
     },
-    /// The name of a coordinate that tells the time in a way that cannot be decoded.
+    /// The file has a time coordinate that cannot be decoded, for example because it is text. Holds the coordinate's
+    /// name.
     Unreadable(String),
 }
 

@@ -15,7 +15,8 @@ use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
 use forge_spec::results::format::counted;
 
-/// Returns the dates of all samples, or `None` unless all files have comparable ones.
+/// Returns the dates of all samples, or `None` unless all files have dates in comparable calendars. Adds warnings about
+/// repeated times, backward steps and gaps.
 pub fn join(members: &Members, files: &[Contents], warnings: &mut Vec<String>) -> Option<Times> {
     let calendar = files.iter().find_map(|file| file.times.dates())?.calendar;
     let mut seconds = Vec::new();
@@ -78,7 +79,8 @@ fn irregularities(members: &Members, files: &[Contents]) -> Vec<String> {
     reports.into_iter().flatten().collect()
 }
 
-/// Returns the group of each sample and the number of groups. Anomalies are taken from the mean of the group.
+/// Divides the samples into groups that share a mean, by member and by calendar month or day as the spec says. Returns
+/// the group of each sample, and the number of groups.
 ///
 /// # Errors
 /// `no_time` if the seasonal cycle is to be removed from a file without dates, or see [`check_members_are_apart`].
@@ -106,7 +108,8 @@ pub fn groups(
                 }
                 (_, None) => {
                     let detail = "removing the seasonal cycle requires a time coordinate with dates";
-                    let fix = "add one with units such as \"days since 1970-01-01\", or set `deseasonalize=none`";
+                    let fix = "add a time coordinate with units such as \"days since 1970-01-01\", or set \
+                        `deseasonalize=none`";
                     return Err(
                         members.blame(index, field_fault("/spec/deseasonalize", FailureCode::NoTime, detail, fix))
                     );
@@ -129,7 +132,7 @@ pub fn groups(
     Ok((groups, groups_by_key.len() as u64))
 }
 
-/// Checks that each member can be given its own mean.
+/// Checks that the files keep ensemble members separate, so that each member can be given its own mean.
 ///
 /// # Errors
 /// `conflict` if the times show that members are stacked along one axis, or continue from one ensemble's file to the next.
@@ -142,8 +145,8 @@ fn check_members_are_apart(members: &Members, files: &[Contents]) -> Result<(), 
         let times = file.times.values();
         let Some((start, later)) = times.split_first() else { continue };
         if file.members == 1 && later.contains(start) {
-            let detail = "its times start again, so it seems to hold several members along one axis";
-            return refuse(detail, "give them a dimension `member`");
+            let detail = "the file's times start again, so it seems to hold several members along one axis";
+            return refuse(detail, "give the members their own dimension `member`");
         }
         let Some(previous) = files[..index].last() else { continue };
         if file.members > 1
@@ -151,14 +154,16 @@ fn check_members_are_apart(members: &Members, files: &[Contents]) -> Result<(), 
             && file.times.is_comparable(&previous.times)
             && previous.times.values().iter().all(|time| time < start)
         {
-            let detail = "it continues the members of the previous file, but each file would have its own means";
+            let detail =
+                "this file continues the members of the previous file in time, but each file would have its own means";
             return refuse(detail, "join the files along time");
         }
     }
     Ok(())
 }
 
-/// Returns the time of each sample on the axis of its trend.
+/// Returns the time of each sample for fitting a linear trend. Samples of files without times are numbered
+/// consecutively.
 ///
 /// # Errors
 /// `no_time` if a time coordinate cannot be decoded, or one trend spans times that cannot be compared.
@@ -177,14 +182,17 @@ fn sample_times(
         };
         let own: Vec<f64> = match &file.times {
             TimeAxis::Unreadable(name) => {
-                let detail = format!("a trend requires times, but `{name}` cannot be read as such");
+                let detail =
+                    format!("removing a trend requires times, but `{name}` cannot be read as dates or numbers");
                 return refuse(detail, "give the samples a complete coordinate of dates or numbers");
             }
             TimeAxis::Absent => (earlier_steps..earlier_steps + file.steps()).map(|step| step as f64).collect(),
             known => known.values(),
         };
         if size.trends == 1 && !file.times.is_comparable(&files[0].times) {
-            let detail = "one trend spans all files, but its times cannot be compared with those of the first".into();
+            let detail =
+                "one trend spans all files, but this file's times cannot be compared with those of the first file"
+                    .into();
             return refuse(detail, "give all files times in the same calendar or units, set `center=member`");
         }
         times.extend(own.iter().cycle().take(file.samples as usize));
@@ -235,7 +243,8 @@ pub fn trend_times(
     for span in spans.iter().take(size.trends as usize) {
         let samples = if size.trends > 1 { span.samples } else { size.samples };
         if centered[span.first as usize..][..samples as usize].iter().all(|time| time * time == 0.0) {
-            let detail = "a trend requires samples at different times that share a mean";
+            let detail = "a trend requires samples at different times that share a mean, such as the same month of \
+                different years";
             let fault = field_fault(
                 "/spec/detrend",
                 FailureCode::NoTime,

@@ -1,7 +1,8 @@
-//! Result checks. Each reads the result and at most a few rows and columns of Y.
+//! Checks the results that agents return. Each check reads the result and at most a few rows and columns of Y, the
+//! samples × points matrix of weighted anomalies.
 //!
-//! The solution is checked against Y itself, not against the Gram matrix, so a wrong tile that distorts a mode shows in
-//! that mode's residual.
+//! The solution is checked against Y itself, not against the Gram matrix, so a wrong tile of the Gram matrix that
+//! distorts a mode shows in that mode's residual.
 
 use super::anomalies::{Anomalies, PARTLY_MISSING, bits_of, dot, doubles, restored};
 use super::convert::{Listing, RUN_PIECES_MAX};
@@ -17,20 +18,22 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, ShardIndex};
 
-/// The result or a listing cannot be decoded.
+/// Failed check: the result, or a conversion shard's description of its files, is malformed.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// A blob has the wrong length.
+/// Failed check: a blob of the result has the wrong length.
 pub const CHECK_LENGTH: u32 = 1 << 8;
-/// A value is unexpectedly not finite.
+/// Failed check: a value in the result is unexpectedly not finite.
 pub const CHECK_FINITE: u32 = 1 << 9;
-/// A recomputed value does not match.
+/// Failed check: a value that the hub recomputed does not match the result.
 pub const CHECK_RECOMPUTED: u32 = 1 << 10;
-/// The EOFs are not orthonormal, or the eigenvalues are out of order, not the largest or not those of the PCs.
+/// Failed check: the spatial patterns (EOFs) are not orthonormal, or the eigenvalues are out of order, are not the
+/// largest, or do not match the variances of the principal components.
 pub const CHECK_MODES: u32 = 1 << 11;
 
 /// Relative tolerance for the norms of a solution, far above the rounding error of the longest sums.
 const NORM_TOLERANCE: f64 = 1e-8;
-/// Below this sum of squares, the solver may find no mode because its products underflow.
+/// If the anomalies' sum of squares is below this, a solution without any mode is accepted, because the solver's
+/// products may underflow.
 const VARIANCE_MIN: f64 = 1e-100;
 
 /// Runs the checks that need no blobs.
@@ -67,8 +70,9 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
     }
 }
 
-/// Checks the form and the sizes of a conversion's `result`: the listing, followed by the pieces of data. Returns a bit
-/// mask of the failed checks. The values themselves can be verified only by converting the files again.
+/// Checks the form and the sizes of a conversion shard's `result`, which is a description of the input files followed
+/// by the blobs of converted data. Returns a bit mask of the failed checks. The values themselves can be verified only
+/// by converting the files again.
 fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let (_, files) = &conversion.runs[shard];
     let is_complete = |listing: &Listing| {

@@ -5,10 +5,11 @@ use alloc::string::String;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// One of ffmpeg's names, such as `yuv420p` or `bt2020-10`.
+/// A name that is safe to put on ffmpeg's command line, such as `yuv420p` or `bt2020-10`. It has only letters, digits,
+/// `_` and `-`, and starts with a letter or digit.
 ///
-/// Apart from numbers, only words pass from a spec, a source or another agent to a command line. A word cannot be an
-/// option, a path or a piece of filtergraph syntax.
+/// A spec, a source video or another agent can supply only numbers and such names to a command line. They can therefore
+/// never inject an option, a path or filtergraph syntax.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Word(String);
@@ -16,7 +17,8 @@ pub struct Word(String);
 impl Word {
     const BYTES_MAX: usize = 32;
 
-    /// Returns `None` unless `text` is a word.
+    /// Returns `None` unless `text` has at most 32 ASCII letters, digits, `_` and `-`, and starts with a letter or
+    /// digit.
     pub fn new(text: &str) -> Option<Word> {
         let is_word = text.len() <= Word::BYTES_MAX
             && text.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -136,7 +138,8 @@ impl VideoCodec {
         }
     }
 
-    /// The preset for the first of two passes: the fastest that compresses much like the others.
+    /// The preset for the first pass of a two-pass encode. It is the fastest preset whose output sizes are still
+    /// representative of the slower ones.
     pub fn analysis_preset(self) -> &'static str {
         match self {
             VideoCodec::X264 => "veryfast",
@@ -155,8 +158,9 @@ impl VideoCodec {
         }
     }
 
-    /// A segment length, in frames, that is about a multiple of the encoder's default keyframe interval. Cutting at its
-    /// multiples adds no keyframes to those of a single run.
+    /// The number of frames of which the default length of a video segment is a multiple. It is roughly a multiple of
+    /// the encoder's default keyframe interval, so cutting there adds no keyframes compared with encoding the video in
+    /// one piece.
     pub fn segment_unit(self) -> u32 {
         match self {
             VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Ffv1 => 250,
@@ -170,9 +174,9 @@ impl VideoCodec {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Filter {
-    /// Width, height.
+    /// Scales to this width and height, in pixels.
     Scale(u32, u32),
-    /// Width, height, left, top.
+    /// Crops to a rectangle, given as its width, height, left edge and top edge, in pixels.
     Crop(u32, u32, u32, u32),
     Format(Word),
     Eq {

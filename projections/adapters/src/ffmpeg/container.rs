@@ -8,7 +8,8 @@ use core::ops::Range;
 use forge_contract::adapter::{Blobs, Fault};
 
 const MATROSKA_SEGMENT: [u8; 4] = [0x18, 0x53, 0x80, 0x67];
-/// Subtitle styles and other tracks' headers can come before the video's.
+/// How much of the start of a Matroska file is searched for the video's frame size. It is generous, because subtitle
+/// styles and the headers of other tracks can come first.
 const MATROSKA_HEAD_BYTES: u64 = 64 * HEAD_BYTES;
 
 /// Returns whether a file has a video track with frames of this width and height. In MP4 and MOV, which count their
@@ -61,7 +62,8 @@ pub fn holds_video(
     Ok(false)
 }
 
-/// Returns where the element at `start` ends, if it has this ID. Source: RFC 8794, section 4.
+/// Returns the offset at which the Matroska element at `start` ends, or `None` if that element does not have this ID.
+/// Source: RFC 8794, section 4.
 fn element_end(head: &[u8], start: u64, id: [u8; 4]) -> Option<u64> {
     let rest = head.get(usize::try_from(start).ok()?..)?.strip_prefix(&id)?;
     // The size is a big-endian integer whose first set bit only marks its width in bytes.

@@ -22,11 +22,13 @@ const BASE_FILE_BYTES: u64 = 64 * MIB;
 /// The number of frames that a decoder holds. H.264 and HEVC allow 16 reference frames; another 16 cover motion
 /// vectors, queues and rotation.
 const DECODER_FRAMES: u64 = 32;
-/// The number of frames that an encoder which allocates on demand holds during the probe's trial encode.
+/// The number of frames that an encoder holds during the trial encode of the first few frames, if it allocates frames
+/// only as it needs them.
 const TRIAL_FRAMES: u64 = 32;
 /// Size of a packet's entry in the sample table of a demuxer or a muxer.
 const PACKET_BYTES: u64 = 64;
-/// Size of a frame's entries in the index and in the lists that are derived from it.
+/// Memory per video frame for its entries in the source's packet index, and in the lists that are derived from that
+/// index.
 const FRAME_ENTRY_BYTES: u64 = 128;
 /// Size of a frame's headers, which for a keyframe may include the encoder's settings.
 const FRAME_HEADER_BYTES: u64 = 4096;
@@ -34,14 +36,16 @@ const FRAME_HEADER_BYTES: u64 = 4096;
 const INPUT_BYTES: u64 = 16 * MIB;
 /// Pixels added to a frame's width and height, because codecs pad frames to whole blocks and add a border.
 const PADDING: u64 = 64;
-/// A source that does not declare its frame size is taken to be 1080p up to this size, and 4K above.
+/// For estimating memory, a source whose header does not declare its frame size is assumed to be 1080p if the file has
+/// at most this size, and 4K if it is larger.
 const SMALL_SOURCE_BYTES: u64 = 16 * MIB;
-/// The pixel format assumed before the probe.
+/// The pixel format that memory estimates assume until an agent has inspected the source.
 const ASSUMED_FORMAT: &str = "yuv420p10le";
 
 /// Time to start ffmpeg or ffprobe.
 const PROCESS_NS: u64 = 200_000_000;
-/// Time for the probe stage's processes and its trial encode.
+/// Time for the first stage, in which an agent inspects the source and encodes a few frames as a trial, apart from the
+/// time per byte of the source.
 const PROBE_NS: u64 = 2_000_000_000;
 /// Time to transfer a byte, and to demux or mux it.
 const BYTE_NS: u64 = 8;
@@ -56,7 +60,8 @@ const DECODE_PIXEL_NS: u64 = 4;
 const DEINTERLACE_PIXEL_NS: u64 = 3;
 /// Time for SVT-AV1 to model the source's grain, at any preset.
 const FILM_GRAIN_PIXEL_NS: u64 = 150;
-/// Time to open a segment's file, which decodes its first frame.
+/// Time for ffmpeg to open the file of one encoded segment while joining the segments. Opening a file decodes its first
+/// frame.
 const OPEN_NS: u64 = 20_000_000;
 /// Time to decode and encode one audio sample of one channel.
 const LOSSY_SAMPLE_NS: u64 = 200;
@@ -196,8 +201,9 @@ fn bytes_of(format: &FrameFormat) -> u64 {
     frame_bytes((format.width, format.height), format.pix_fmt.as_str())
 }
 
-/// Returns an encoder's memory as a multiple of the frame size: at least 1.4 times the most that ffmpeg 5.1 was
-/// measured to use, which was 135 for x264 and x265 at `medium`, 246 at `veryslow`, 118 for SVT-AV1 and 100 for VP9.
+/// Returns an encoder's memory as a multiple of the frame size. Each figure is at least 1.4 times the most that ffmpeg
+/// 5.1 was measured to use. The measurements were 135 frames for x264 and x265 at `medium`, 246 at `veryslow`, 118 for
+/// SVT-AV1 and 100 for VP9.
 fn encoder_frames(video: &Video) -> u64 {
     let is_slow = video.args.preset.as_ref().is_some_and(|preset| preset.as_str().contains("slow"));
     let may_hold_more = ["refs", "bframes"].iter().any(|name| video.args.options.contains_key(*name));
@@ -229,7 +235,8 @@ fn segment_bytes(video: &Video, summary: &Summary, frames: u32) -> u64 {
     frame.saturating_mul(frames.into()).saturating_add(BASE_FILE_BYTES).min(OUTPUT_BYTES_MAX)
 }
 
-/// Returns an upper bound on the size of the probe's remuxed copy. MP4 and Matroska files are never remuxed.
+/// Returns an upper bound on the size of the copy that the first stage makes of a source with discontinuous timestamps.
+/// It is 0 for MP4 and Matroska files, which are never copied.
 fn remuxed_bytes(source: &SourceSize) -> u64 {
     if source.frame.is_some() { 0 } else { source.bytes + source.bytes / 4 + MIB }
 }

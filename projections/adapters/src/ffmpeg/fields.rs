@@ -57,7 +57,7 @@ pub fn describe() -> Kind {
             optional(
                 "downmix",
                 Type::Enum(&["mono", "stereo"]),
-                "Mixes down every re-encoded audio track that has more channels than this.",
+                "Mixes down every re-encoded audio track that has more channels than this layout.",
             ),
             with_default(
                 "container",
@@ -127,7 +127,7 @@ fn args(codec: VideoCodec) -> Variant {
         fields.push(with_default("two_pass", Type::Boolean, false, meaning));
         let meaning = "Cap on the bitrate, together with `crf` or (except for `libsvtav1`) `bitrate`.";
         fields.push(optional("maxrate", bits(), meaning).unit("bit/s"));
-        let meaning = "Size of the decoder's buffer, which absorbs peaks above `maxrate`. Defaults to twice that.";
+        let meaning = "Size of the decoder's buffer, which absorbs peaks above `maxrate`. Defaults to twice `maxrate`.";
         fields.push(optional("bufsize", bits(), meaning).unit("bit"));
         if codec != VideoCodec::Vp9 {
             fields.push(optional("qp", Type::Integer(0..=max), "Constant quantization parameter. Replaces `crf`."));
@@ -135,7 +135,9 @@ fn args(codec: VideoCodec) -> Variant {
     }
     match codec {
         VideoCodec::SvtAv1 => {}
-        VideoCodec::Ffv1 => fields.push(with_default("lossless", Type::Boolean, true, "Always true.")),
+        VideoCodec::Ffv1 => {
+            fields.push(with_default("lossless", Type::Boolean, true, "Always true, because FFV1 is a lossless codec."))
+        }
         _ => fields.push(with_default("lossless", Type::Boolean, false, "Encode losslessly. Replaces `crf`.")),
     }
     if let Some((default, presets)) = codec.presets() {

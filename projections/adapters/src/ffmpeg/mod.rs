@@ -73,7 +73,8 @@ const PERMANENT: [(FailureCode, &str); 21] = [
     ),
     (
         FailureCode::OutOfMemory,
-        "the video needs more memory than the agents have; add a larger anchor, scale the video down, or choose a faster preset",
+        "the video needs more memory than the agents have; add a larger anchor (a trusted agent), scale the video \
+         down, or choose a faster preset",
     ),
     (
         FailureCode::OutputMismatch,
@@ -178,7 +179,7 @@ impl Adapter for Ffmpeg {
 
     fn advice(&self, code: FailureCode) -> &'static str {
         if code == FailureCode::SegmentMismatch {
-            return "try another codec, or `video.cell_frames=100000`";
+            return "try another codec, or use longer segments with `video.cell_frames=100000`";
         }
         PERMANENT.iter().find(|(known, _)| *known == code).map_or(adapter::DEFAULT_ADVICE, |(_, advice)| advice)
     }

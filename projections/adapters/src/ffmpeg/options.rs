@@ -1,6 +1,6 @@
 //! The encoder options that each codec allows besides its rate control.
 //!
-//! None names a file, changes the number of threads, or makes a segment depend on another.
+//! No option names a file, changes the number of threads, or makes one segment of the video depend on another.
 
 use super::codec::{VideoCodec, Word};
 use alloc::vec;
@@ -33,10 +33,11 @@ pub const H264_LEVELS: [(f64, u64); 19] = [
     (6.1, 480_000),
     (6.2, 800_000),
 ];
-/// Source: ITU-T H.265, table A.8.
+/// The levels that HEVC (H.265) defines. Source: ITU-T H.265, table A.8.
 pub const HEVC_LEVELS: [f64; 13] = [1.0, 2.0, 2.1, 3.0, 3.1, 4.0, 4.1, 5.0, 5.1, 5.2, 6.0, 6.1, 6.2];
 
-/// The value of an option. Whoever wrote the spec, it cannot hold another option or a path.
+/// The value of an encoder option. It can only be a boolean, a number or a plain name, so a spec cannot use it to
+/// inject another option or a path into ffmpeg's command line.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Setting {
@@ -57,16 +58,16 @@ impl fmt::Display for Setting {
     }
 }
 
-/// How an option reaches the encoder.
+/// How an encoder option from the spec is passed on ffmpeg's command line.
 #[derive(Clone, Copy, Debug)]
 pub enum Route {
-    /// As the value of each of these options of ffmpeg.
+    /// The value is passed after each of these ffmpeg flags, such as `-tune`.
     Flags(&'static [&'static str]),
-    /// Under this key in the encoder's own list, such as `-x264-params`.
+    /// The value is passed under this key in the encoder's own parameter list, such as `-x264-params`.
     Parameter(&'static str),
 }
 
-/// Returns the options of a codec.
+/// Returns the options that a spec can set for a codec, each with how it is passed to ffmpeg.
 pub fn table(codec: VideoCodec) -> Vec<(Field, Route)> {
     use Route::{Flags, Parameter};
 
@@ -76,9 +77,18 @@ pub fn table(codec: VideoCodec) -> Vec<(Field, Route)> {
 
     // Given an interval of 1, SVT-AV1 marks only the first frame as a keyframe.
     let intervals = if codec == VideoCodec::SvtAv1 { 2..=KEYINT_MAX } else { 1..=KEYINT_MAX };
-    let keyint = integer("keyint", intervals, "Keyframe interval. Segments are whole multiples of it.").unit("frames");
-    let min_keyint =
-        integer("min_keyint", 1..=KEYINT_MAX, "Least distance from a keyframe to one at a scene cut.").unit("frames");
+    let keyint = integer(
+        "keyint",
+        intervals,
+        "Keyframe interval. The independently encoded segments of the video are whole multiples of it.",
+    )
+    .unit("frames");
+    let min_keyint = integer(
+        "min_keyint",
+        1..=KEYINT_MAX,
+        "Minimum distance from the previous keyframe at which a scene cut gets a new keyframe.",
+    )
+    .unit("frames");
     let scenecut = integer("scenecut", 0..=100, "How readily a scene cut gets a keyframe. Use 0 for a fixed interval.");
     let tune = |values| choice("tune", values, "Adapts the preset to a type of content or a goal.");
     let profile =

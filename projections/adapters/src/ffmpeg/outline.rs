@@ -1,4 +1,5 @@
-//! What the probe found out about the source, and what it decided for the output. It is stored as a blob.
+//! The *outline* of a transcoding job: what the first stage (the probe) found out about the source video, and what it
+//! decided for the output. The outline is stored as a blob.
 
 use super::codec::{AudioCodec, Word};
 use alloc::string::String;
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub const OUTLINE_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of video frames: 46 hours at 25 frames per second.
 pub const FRAMES_MAX: usize = 1 << 22;
-/// Maximum number of segments. The plan of the mux stage has an entry for each.
+/// Maximum number of independently encoded segments of a video. The plan of the stage that joins them has an entry for
+/// each.
 pub const SEGMENTS_MAX: usize = 1_000;
 /// Maximum number of streams, including attachments. It is also ffmpeg's limit.
 pub const STREAMS_MAX: usize = 1_000;
@@ -22,7 +24,8 @@ const WARNING_BYTES_MAX: usize = 400;
 const CLASS_BYTES_MAX: usize = 128;
 /// Maximum width or height of a source, in pixels.
 const SIDE_MAX: u32 = 1 << 16;
-/// The finest time base of an output. ffmpeg places segments to the microsecond.
+/// Maximum number of timestamp ticks per second in the output. A finer time base would be useless, because ffmpeg
+/// positions segments only to the microsecond.
 pub const TIMESCALE_MAX: u32 = 1_000_000;
 /// Maximum magnitude of a time: 142 years, which admits timestamps that count from the Unix epoch.
 pub const TIME_US_MAX: u64 = 1 << 52;
@@ -30,7 +33,8 @@ pub const TIME_US_MAX: u64 = 1 << 52;
 /// What the probe stage found out about the source, and what it decided for the output.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Outline {
-    /// The ffmpeg build and CPU class that ran the trial. The hub pins the job to it.
+    /// Identifies the ffmpeg build and CPU class of the agent that inspected the source. The rest of the job runs only
+    /// on agents of the same class.
     pub agent_class: String,
     pub demuxer: Word,
     /// The source time that becomes 0 in the output.
@@ -45,7 +49,7 @@ pub struct Outline {
     pub last_frame_us: Option<(u64, u64)>,
     /// Number of packets in all of the source's streams.
     pub packet_count: u64,
-    /// Number of source frames in each segment.
+    /// Number of source frames in each of the video's independently encoded segments.
     #[serde(deserialize_with = "at_most::<_, _, SEGMENTS_MAX>")]
     pub segments: Vec<u32>,
     /// The duration of each segment.
@@ -91,7 +95,7 @@ pub struct Track {
 /// The type of an output stream, and how it is produced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Role {
-    /// The video that is encoded in segments, with its dispositions.
+    /// The main video, which is encoded in segments. Holds its ffmpeg disposition flags, such as `default`.
     Video(Vec<Word>),
     Audio(AudioEncoding),
     Subtitle {
@@ -120,7 +124,8 @@ pub struct AudioEncoding {
 }
 
 impl Outline {
-    /// Reads an outline, or returns `None` if the blob is not a valid one.
+    /// Reads the description of the source that an agent has stored, or returns `None` if the blob is too large,
+    /// malformed or invalid.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -136,7 +141,7 @@ impl Outline {
         self.segments.iter().copied().map(u64::from).sum()
     }
 
-    /// Whether every number is within its limit, and every text is fit to show.
+    /// Whether every number is within its limit, and every text is non-empty, short and free of control characters.
     pub fn is_valid(&self) -> bool {
         let is_text = |text: &str, bytes_max| (1..=bytes_max).contains(&text.len()) && !text.contains(char::is_control);
         let sides = [self.source.width, self.source.height, self.output.width, self.output.height];

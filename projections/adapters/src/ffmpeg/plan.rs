@@ -24,9 +24,11 @@ use forge_spec::encoding;
 use forge_spec::results::Document;
 use forge_spec::results::format::{counted, grouped};
 
-/// Maximum number of segments in a shard. Each adds up to 80 bytes to its result, which is logged.
+/// Maximum number of video segments that one shard encodes. Each segment adds up to 80 bytes to the shard's result,
+/// which is written to the log.
 const GROUP_LEN_MAX: u64 = 24;
-/// The sample that estimates the output's size has one segment in this many, but at least [`SAMPLE_LEN_MIN`].
+/// To estimate the size of a very large output, a sample of the video's segments is encoded first. The sample has one
+/// segment in this many, but at least [`SAMPLE_LEN_MIN`] segments.
 const SAMPLE_STEP: usize = 16;
 const SAMPLE_LEN_MIN: usize = 4;
 /// How far the video's bitrate may be from the target without a warning, in percent.
@@ -96,13 +98,15 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     })
 }
 
-/// Whether only encoding can tell if the output fits its limit.
+/// Whether a sample of the video has to be encoded first to estimate the output's size. That is so if the spec has no
+/// target bitrate, and the uncompressed output would exceed the size limit.
 fn needs_sample(spec: &Spec, outline: &Outline) -> bool {
     let bytes = estimates::uncompressed_bytes(&spec.video, outline).saturating_add(estimates::pcm_bytes(outline));
     spec.video.args.bitrate.is_none() && bytes > OUTPUT_BYTES_MAX
 }
 
-/// Divides the segments into equal runs, and returns the middle one of each.
+/// Chooses an evenly spread sample of the video's segments, by dividing them into equal ranges and taking the middle
+/// segment of each range.
 fn sample(segments: &[Segment]) -> Vec<Segment> {
     let len = segments.len().div_ceil(SAMPLE_STEP).max(SAMPLE_LEN_MIN).min(segments.len());
     (0..len).map(|run| segments[(2 * run + 1) * segments.len() / (2 * len)]).collect()
@@ -117,10 +121,15 @@ fn results<T: serde::Serialize + serde::de::DeserializeOwned>(stage: &FinishedSt
 fn outline(probe: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<(ProbeResult, Outline), Fault> {
     let probed: ProbeResult = results(probe).remove(0);
     let outline = Outline::read(&probed.outline, blobs)?;
-    Ok((probed, outline.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "the probe's outline is invalid"))?))
+    Ok((
+        probed,
+        outline.ok_or_else(|| {
+            Fault::new(FailureCode::BlobUnreadable, "the stored description of the source video is invalid")
+        })?,
+    ))
 }
 
-/// Returns the results of all encode stages, by position.
+/// Returns the video segments that have been encoded in any stage so far, keyed by their position in the video.
 fn encoded_segments(stages: &[FinishedStage<'_>]) -> BTreeMap<usize, EncodedSegment> {
     let mut encoded = BTreeMap::new();
     for stage in stages {
@@ -132,7 +141,7 @@ fn encoded_segments(stages: &[FinishedStage<'_>]) -> BTreeMap<usize, EncodedSegm
     encoded
 }
 
-/// Condenses the outline of the source to what the plans of the later stages need.
+/// Condenses the probe's description of the source to what the plans of the later stages need.
 fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summary {
     Summary {
         probed,
@@ -181,7 +190,8 @@ fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<Segmen
         return Err(Fault::new(FailureCode::NoFrames, "input has no decodable frames"));
     };
     if encoded.iter().any(|segment| segment.headers_hash != first.headers_hash) {
-        let detail = "the encoder wrote different global headers for different segments";
+        let detail =
+            "the encoder wrote different global headers for different segments of the video, so they cannot be joined";
         return Err(Fault::new(FailureCode::SegmentMismatch, detail));
     }
     if spec.strict
@@ -229,7 +239,8 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
     Some(format!("the video's bitrate is {actual} kbit/s, but the {name} was {target} kbit/s"))
 }
 
-/// Returns a warning if a segment's bitrate exceeds the limit of the spec's `level`, which only x265 enforces.
+/// Returns a warning if a segment's bitrate exceeds the limit of the H.264 `level` in the spec. Only x264 needs this
+/// check, because x265 enforces the limit itself.
 fn exceeded_level(spec: &Spec, outline: &Outline, segments: &[EncodedSegment]) -> Option<String> {
     if spec.video.codec != VideoCodec::X264 {
         return None;

@@ -4,17 +4,20 @@ use super::outline::Outline;
 use super::spec::Args;
 use alloc::vec::Vec;
 
-/// The first pass encodes each segment at these constant rate factors, in percent of the codec's highest.
+/// In a two-pass encode, the first pass encodes each segment at these constant rate factors (`crf`), to measure how its
+/// size depends on quality. They are percentages of the codec's highest `crf`.
 pub const TRIAL_CRF_PERCENTS: [u64; 3] = [100, 55, 15];
 /// The lowest bitrate, in bits per second. Encoders take whole kbit/s.
 pub const BITRATE_MIN: u32 = 2_000;
 /// Maximum bitrate, in bits per second.
 pub const BITRATE_MAX: u32 = 2_000_000_000;
 
-/// The size of a segment at each of [`TRIAL_CRF_PERCENTS`], in bytes.
+/// The size in bytes of a video segment at each of the three quality settings that the first pass tries
+/// ([`TRIAL_CRF_PERCENTS`]).
 pub type TrialSizes = [u64; 3];
 
-/// Divides `budget` bytes among the segments so that all have about the same quality, and none exceeds its cap.
+/// Divides `budget` bytes among the segments of a video so that all have about the same quality. Each segment is given
+/// as its sizes in three trial encodes, and a cap that it must not exceed.
 ///
 /// Sizes are interpolated linearly between the trials, and extrapolated in proportion beyond them. So a still scene
 /// gets no more than it can use, and what a capped segment cannot take goes to the others.
@@ -28,7 +31,7 @@ pub type TrialSizes = [u64; 3];
 /// assert_eq!(allocate(2000, &[(still, u64::MAX), (busy, u64::MAX), (busy, 600)]), [10, 1390, 600]);
 /// ```
 pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
-    /// The number of quality levels from one trial to the next.
+    /// The search uses a fine scale of quality levels. This is the number of levels from one trial encode to the next.
     const STEP: u64 = 1 << 32;
     let size_at = |level: u64, ([low, middle, high], cap): (TrialSizes, u64)| {
         // The levels run through five sizes: zero, the three trials, and a far extrapolation. `max` keeps them
@@ -52,11 +55,11 @@ pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
     sizes_at(level).collect()
 }
 
-/// The video buffering verifier (VBV) that each segment is encoded for. It is part of the codec's headers, so it is the
-/// same for all.
+/// The decoder buffer model (video buffering verifier, VBV) that limits each segment's peak bitrate. It is part of the
+/// codec's headers, so it must be the same for all segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Buffer {
-    /// Bits per second.
+    /// The rate at which the buffer fills, in bits per second.
     pub rate: u32,
     pub bits: u32,
     pub initial_bits: u32,

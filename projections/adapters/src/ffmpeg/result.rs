@@ -70,7 +70,11 @@ impl Document for FfmpegResult {
             required("last_pts", unsigned(), "Presentation timestamp of the last frame."),
             required("audio", list_of(Type::Object(audio)), "Audio tracks."),
             optional("subtitles", list_of(Type::Object(track)), "Subtitle tracks; absent with `subtitle=drop`."),
-            required("agent_class", Type::String, "The ffmpeg build and CPU class used."),
+            required(
+                "agent_class",
+                Type::String,
+                "The ffmpeg build and CPU class of the agents that encoded the video.",
+            ),
             warnings_field(),
         ]
     }

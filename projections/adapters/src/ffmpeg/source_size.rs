@@ -1,6 +1,7 @@
-//! What the hub can tell about the size of a source before an agent has probed it.
+//! What the hub can tell about the size of a source video from its header, before an agent has inspected (probed) it.
 //!
-//! The frame size is only a hint for the probe's reservation. If it is too small, the probe is retried with more.
+//! The frame size is only a hint for how much memory to reserve for the probe. If that proves too little, the probe is
+//! retried with more.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -9,17 +10,19 @@ use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// How much of a Matroska file is searched.
+/// How many bytes at the start of a Matroska file are searched for its frame size.
 pub(super) const HEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of boxes that are examined at each level of an MP4 file.
 pub(super) const BOXES_MAX: usize = 128;
 pub(super) const MATROSKA: [u8; 4] = [0x1a, 0x45, 0xdf, 0xa3];
 
-/// The file size and frame size of a source, as known before it is probed.
+/// The file size and frame size of a source video, as far as the hub can tell from its header before an agent inspects
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct SourceSize {
     pub bytes: u64,
-    /// The largest width and height that an MP4, MOV or Matroska header declares.
+    /// The largest width and height that an MP4, MOV or Matroska header declares, or `None` if no such header was
+    /// found.
     pub frame: Option<(u32, u32)>,
 }
 
@@ -93,7 +96,8 @@ fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32,
     Ok(frame_sizes)
 }
 
-/// Matches a `PixelWidth` element that is followed by a `PixelHeight` element, each of one or two bytes.
+/// Returns the frame size if `bytes` starts with Matroska's `PixelWidth` element followed by its `PixelHeight` element,
+/// each with a value of one or two bytes.
 pub(super) fn matroska_frame(bytes: &[u8]) -> Option<(u32, u32)> {
     fn side(bytes: &[u8], id: u8) -> Option<(u32, &[u8])> {
         // After the element's ID, 0x81 or 0x82 announces a value of one or two bytes.

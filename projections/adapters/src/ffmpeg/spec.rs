@@ -1,6 +1,7 @@
 //! The spec of an `ffmpeg` job.
 //!
-//! Only rules that need no knowledge of the source are checked here. The probe's trial decides the rest.
+//! Only rules that need no knowledge of the source video are checked here. The rest is checked in the job's first
+//! stage, where an agent has ffmpeg encode a few frames as a trial.
 
 use super::codec::{AudioCodec, Container, Filter, VideoCodec, Word};
 use super::fields::describe;
@@ -23,7 +24,7 @@ const AREA_MAX: u64 = (i32::MAX / 8) as u64;
 pub struct Spec {
     pub input: Digest,
     pub video: Video,
-    /// `None` selects every source track, in [`Spec::default_audio_codec`].
+    /// The audio tracks to keep. `None` keeps every source track, encoded with [`Spec::default_audio_codec`].
     pub audio: Option<Vec<Audio>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub downmix: Option<Downmix>,
@@ -55,12 +56,12 @@ pub struct Video {
 pub struct Args {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub crf: Option<u8>,
-    /// Bits per second.
+    /// The target average bitrate, in bits per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bitrate: Option<u32>,
     #[serde(skip_serializing_if = "Not::not")]
     pub two_pass: bool,
-    /// Bits per second.
+    /// The cap on the bitrate, in bits per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maxrate: Option<u32>,
     /// The rate control buffer's size in bits. After validation, it is set if `maxrate` is.
@@ -110,7 +111,7 @@ pub struct Audio {
     /// Zero-based index among the source's audio tracks.
     pub track: u8,
     pub codec: AudioCodec,
-    /// Bits per second.
+    /// The target bitrate, in bits per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bitrate: Option<u32>,
 }
@@ -244,7 +245,8 @@ impl Video {
         }
     }
 
-    /// Rejects segments that would break the keyframe interval.
+    /// Rejects a segment length (`cell_frames`) that is not a multiple of the keyframe interval, because every segment
+    /// starts with a keyframe.
     fn check_segment_length(&self, faults: &mut Faults) {
         if let Some((length, keyint)) = self.cell_frames.zip(self.args.keyint())
             && !length.is_multiple_of(keyint)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub const FORMAT: u8 = 2;
 /// Maximum size of the output, which is that of any blob.
 pub const OUTPUT_BYTES_MAX: u64 = 64 << 30;
-/// Maximum size of the packet index.
+/// Maximum size of the blob in which the first stage lists the source video's packets.
 pub const INDEX_BYTES_MAX: u64 = 40 * FRAMES_MAX as u64;
 
 /// Digest and length of a blob.
@@ -26,9 +26,11 @@ pub struct BlobRef {
 /// The plan of a stage.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Stage {
-    /// One shard lists the source's packets and runs the trial.
+    /// One shard lists the source's packets, and encodes the first few frames as a trial to see whether ffmpeg accepts
+    /// the settings.
     Probe(SourceSize),
-    /// Each shard encodes `group_len` of `segments`, which are all of the video's, a sample of them, or the rest.
+    /// Each shard encodes `group_len` of the listed `segments`. The list has either all segments of the video, or a
+    /// sample of them for estimating the output's size, or those that remain after the sample.
     Encode { summary: Summary, segments: Vec<Segment>, group_len: u32 },
     /// The first of two passes: each shard measures how hard its segments are to compress.
     Analyse { summary: Summary, segments: Vec<Segment>, group_len: u32 },
@@ -55,7 +57,7 @@ impl Stage {
 /// A span of the video that is encoded on its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Segment {
-    /// Index into [`Outline::segments`](super::outline::Outline::segments).
+    /// The segment's position in the video, as an index into [`Outline::segments`](super::outline::Outline::segments).
     pub position: usize,
     /// Number of source frames.
     pub frame_count: u32,
@@ -69,7 +71,8 @@ pub fn group(segments: &[Segment], group_len: u32, shard: ShardIndex) -> &[Segme
     &segments[first..segments.len().min(first + group_len as usize)]
 }
 
-/// The part of the outline that prices, reservations and metadata need, since they cannot read blobs.
+/// The facts about the source video that are copied into each plan. Prices, resource estimates and job metadata are
+/// computed from them, because that code cannot read the blob with the full description.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Summary {
     pub probed: ProbeResult,
@@ -79,7 +82,8 @@ pub struct Summary {
     pub output: FrameFormat,
     pub frame_count: u64,
     pub segment_count: u64,
-    /// See [`Outline::preroll_frames`](super::outline::Outline::preroll_frames).
+    /// The total number of frames that are decoded only to reach the start of a segment. See
+    /// [`Outline::preroll_frames`](super::outline::Outline::preroll_frames).
     pub preroll_frames: u64,
     pub duration_us: u64,
     pub packet_count: u64,
@@ -117,20 +121,22 @@ impl Payload {
 /// The work of one shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Operation {
-    /// Result: [`ProbeResult`].
+    /// Inspects the source and encodes a few frames as a trial. The result is a [`ProbeResult`].
     Probe,
-    /// Result: a list of [`EncodedSegment`]. `bitrate_max` is the highest [`Segment::bitrate`] of the whole video.
+    /// Encodes some segments of the video. The result is a list of [`EncodedSegment`]. `bitrate_max` is the highest
+    /// [`Segment::bitrate`] of the whole video.
     Encode { probed: ProbeResult, segments: Vec<Segment>, bitrate_max: Option<u32> },
-    /// Result: [`MuxResult`].
+    /// Joins the encoded segments and adds the other tracks. The result is a [`MuxResult`].
     Mux { probed: ProbeResult, files: Vec<SegmentFile> },
-    /// Result: a list of [`TrialSizes`](super::rate_control::TrialSizes).
+    /// Measures how well some segments compress, as the first pass of a two-pass encode. The result is a list of
+    /// [`TrialSizes`](super::rate_control::TrialSizes).
     Analyse { probed: ProbeResult, segments: Vec<Segment> },
 }
 
-/// The blobs that the probe stage produces.
+/// The blobs that the first stage produces by inspecting (probing) the source video.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProbeResult {
-    /// The [`Outline`](super::outline::Outline).
+    /// The blob with the [`Outline`](super::outline::Outline), which describes the source and the planned output.
     pub outline: Digest,
     /// The index of the video's packets, which only agents read.
     pub index: Digest,
@@ -145,12 +151,13 @@ pub struct EncodedSegment {
     pub file: Option<SegmentFile>,
     /// Hash of the codec's global headers, which must be the same in all segments.
     pub headers_hash: u32,
-    /// Source frames minus decoded frames. Where packets have no PTS, the decoder's delay moves frames into the next
-    /// segment, so only the sum over all segments is meaningful.
+    /// The number of source frames minus the number of decoded frames, which can be negative. If packets have no
+    /// presentation timestamps, the decoder's delay moves frames into the next segment, so only the sum over all
+    /// segments is meaningful.
     pub frames_lost: i32,
     /// Whether the decoder concealed errors, or rejected a packet that `frames_lost` may not count.
     pub is_damaged: bool,
-    /// Output time of the first lost frame, or else of the segment's start.
+    /// The time in the output of the first lost frame or, if no frame was lost, of the segment's start.
     pub time_ms: u64,
 }
 
@@ -159,7 +166,7 @@ pub struct EncodedSegment {
 pub struct SegmentFile {
     pub blob: BlobRef,
     pub frame_count: u32,
-    /// Output time of the first frame, in ticks.
+    /// The timestamp of the segment's first frame in the output, in units of the output's time base.
     pub first_pts: u64,
     /// Hash of the frames' timestamps relative to the first.
     pub times_hash: u32,
@@ -169,7 +176,7 @@ pub struct SegmentFile {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MuxResult {
     pub output: BlobRef,
-    /// Timestamps of the first and the last frame, in ticks.
+    /// The timestamp of the first frame, in units of the output's time base. `last_pts` is that of the last frame.
     pub first_pts: u64,
     pub last_pts: u64,
     /// Whether some audio or subtitle packets could not be decoded.

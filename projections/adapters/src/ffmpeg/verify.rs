@@ -1,4 +1,5 @@
-//! Input and result checks. They decode no media: whether a file holds the right frames is left to spot checks.
+//! Checks a job's input video and the results that agents return. These checks decode no media, so only a spot check
+//! can tell whether a file holds the right frames.
 
 use super::codec::Container;
 use super::container::holds_video;
@@ -13,15 +14,16 @@ use forge_contract::adapter::{Blobs, Fault, SpecFault};
 use forge_event::{Digest, FailureCode, ShardIndex};
 use forge_spec::encoding::decode;
 
-/// The result cannot be decoded.
+/// Failed check: the result cannot be decoded.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The number of segments or frames contradicts the plan.
+/// Failed check: the number of video segments or frames contradicts the plan.
 pub const CHECK_FRAMES: u32 = 1 << 1;
-/// A file has another size than the result states, or the output is too small for its segments.
+/// Failed check: a file's size differs from what the result states, or the output is too small to contain its segments.
 pub const CHECK_SIZE: u32 = 1 << 2;
-/// The outline is invalid, or contradicts the index.
+/// Failed check: the agent's description of the source video is invalid, or does not fit the size of its packet index.
 pub const CHECK_OUTLINE: u32 = 1 << 3;
-/// A file is not a complete video in the job's container, with the planned size and number of frames.
+/// Failed check: a file is not a complete video in the job's container format, with the planned frame size and number
+/// of frames.
 pub const CHECK_CONTAINER: u32 = 1 << 4;
 
 /// Magic bytes of playlists and manifests.

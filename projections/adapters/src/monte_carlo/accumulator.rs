@@ -1,4 +1,5 @@
-//! Merges the results of shards: their moments as they arrive, and their distributions once the job is complete.
+//! Merges the results of shards. Their moments (counts and sums) are merged as they arrive. Their distributions
+//! (histograms, quantile sketches and extreme values) are stored in blobs, and merged once the job is complete.
 
 use super::document;
 use super::hist::Histogram;
@@ -25,17 +26,19 @@ use forge_spec::results::Document;
 const FIXED_BYTES: usize = 2008;
 /// Approximate memory for one entry of [`Distributions`].
 const DIGEST_BYTES: usize = 64;
-/// Memory that the reduction needs for each value of a tail: in a blob, among the candidates, and with running sums.
+/// Memory that computing the result needs for each extreme value that is kept for exact quantiles. The value is held in
+/// a blob's contents, among the candidates, and with running sums.
 const TAIL_VALUE_BYTES: u64 = 80;
 
-/// The blobs that hold the shards' distributions, each with the number of results that name it.
+/// The blobs that hold the shards' distributions (histograms, quantile sketches and extreme values). Each has a count
+/// of the results that refer to it, because shards with identical distributions share a blob.
 type Distributions = BTreeMap<Digest, u64>;
 
 /// The moments of all samples merged so far.
 #[derive(Clone, Debug)]
 pub(super) struct SampleAccumulator {
     spec: Arc<Spec>,
-    /// Everything except the sums, which are kept in a form that merges faster.
+    /// The merged statistics, except for the sums. Those are kept in `sum` and `squares`, in a form that merges faster.
     merged: Summary,
     sum: Sum,
     squares: SquareSum,
@@ -134,7 +137,8 @@ impl Accumulator for SampleAccumulator {
 /// Returns the statistics of all samples of a finished stage, including their distribution if the job needs it.
 ///
 /// # Errors
-/// If a blob cannot be read, or `wrong_output` if the shards' tails do not contain that of the job.
+/// If a blob cannot be read, or `wrong_output` if the extreme values that the shards kept do not include all of the
+/// job's most extreme values.
 pub(super) fn summary(spec: &Spec, stage: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Summary, Fault> {
     let (moments, distributions): (Summary, Distributions) =
         decode(&stage.accumulator.encode()).expect("an encoded accumulator");
@@ -152,8 +156,9 @@ pub(super) fn summary(spec: &Spec, stage: &FinishedStage<'_>, blobs: &dyn Blobs)
     // No value that a shard has left out of a tail exceeds this.
     let mut omitted_max = [f64::NEG_INFINITY; 2];
     for (blob, count) in &distributions {
-        let part: Summary = decode(&blobs.whole(blob, plan::distribution_bytes_max(lengths))?)
-            .ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "a shard's distribution is malformed"))?;
+        let part: Summary = decode(&blobs.whole(blob, plan::distribution_bytes_max(lengths))?).ok_or_else(|| {
+            Fault::new(FailureCode::BlobUnreadable, "the blob with a shard's distribution of samples is malformed")
+        })?;
         for _ in 0..*count {
             merged.merge(&part);
             for (side, tail) in part.tails.iter().enumerate() {
@@ -170,7 +175,8 @@ pub(super) fn summary(spec: &Spec, stage: &FinishedStage<'_>, blobs: &dyn Blobs)
     }
     let tails = largest.map(|mut largest| largest.tail());
     for (tail, omitted_max) in tails.iter().zip(omitted_max) {
-        // A shard had more than its share of the tail, which takes a wrong result, though possibly another shard's.
+        // A shard left out a value that belongs in the job's tail. That happens only if a result is wrong, but the
+        // wrong result may be another shard's, so all shards are reported.
         if tail.last().is_some_and(|last| last.value() < omitted_max) {
             return Err(Fault::wrong_output(Runs::span(0, (stage.shard_count - 1) as ShardIndex)));
         }
@@ -178,6 +184,7 @@ pub(super) fn summary(spec: &Spec, stage: &FinishedStage<'_>, blobs: &dyn Blobs)
     Ok(Summary { tails, sum: moments.sum, squares: moments.squares, ..merged })
 }
 
-/// What makes checks and reductions need memory.
+/// The spec field to blame, and the fix to suggest, if the hub lacks the memory for the extreme values that
+/// `exact_tail` keeps.
 pub(super) const TAIL_MEMORY: MemoryCause =
     MemoryCause { pointer: "/spec/exact_tail", fix: "use `exact_tail=false`, or quantiles closer to 0 or 1" };

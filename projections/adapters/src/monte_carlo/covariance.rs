@@ -23,9 +23,11 @@ const TOLERANCE: f64 = 1e-8;
 /// Why a matrix is not a valid covariance matrix.
 #[derive(Clone, PartialEq, Debug)]
 enum Invalid {
-    /// The zero-based row and column, the entry, and its transposed counterpart.
+    /// The matrix is not symmetric. Holds the zero-based row and column of an entry, the entry, and its transposed
+    /// counterpart.
     NotSymmetric(usize, usize, f64, f64),
-    /// The zero-based index of the first asset at which the factorization fails.
+    /// The matrix is not positive semidefinite. Holds the zero-based index of the first asset at which the Cholesky
+    /// factorization fails.
     NotPositive(usize),
 }
 
@@ -33,13 +35,16 @@ impl Invalid {
     fn fault(&self) -> FileFault {
         match self {
             Invalid::NotSymmetric(i, j, entry, mirrored) => {
-                let detail = format!("entry ({i}, {j}) is {entry:?}, but ({j}, {i}) is {mirrored:?}");
+                let detail = format!(
+                    "the covariance is not symmetric: entry ({i}, {j}) is {entry:?}, but ({j}, {i}) is {mirrored:?}"
+                );
                 FileFault::new(FailureCode::NotSymmetric, detail, "symmetrize the matrix, for example as (C + C.T) / 2")
             }
             Invalid::NotPositive(asset) => {
                 let detail =
                     format!("the covariance is not positive semidefinite: factorization fails at asset index {asset}");
-                let fix = "estimate it from complete observations, or use the nearest positive semidefinite matrix";
+                let fix = "estimate the covariance from data without missing values, or use the nearest positive \
+                    semidefinite matrix";
                 FileFault::new(FailureCode::NotPositiveSemidefinite, detail, fix)
             }
         }
@@ -181,7 +186,11 @@ pub fn of_blob(blobs: &dyn Blobs, digest: &Digest, count: usize) -> Result<Vec<f
     header.number.decode(&bytes[header.data_start as usize..], &mut entries);
     if let Some(at) = entries.iter().position(|entry| !entry.is_finite()) {
         let detail = format!("entry ({}, {}) of the covariance is not finite", at / count, at % count);
-        return Err(FileFault::new(FailureCode::NotFinite, detail, "estimate it from complete observations"));
+        return Err(FileFault::new(
+            FailureCode::NotFinite,
+            detail,
+            "estimate the covariance from data without missing values",
+        ));
     }
     // Fortran order yields the transpose, which is the same for a symmetric matrix.
     lower_triangle(count, |i, j| entries[i * count + j]).map_err(|invalid| invalid.fault())

@@ -50,7 +50,12 @@ pub fn describe() -> Kind {
             "asian",
             "Asian option on the average price over equally spaced fixings.",
             gbm(vec![
-                required("steps", steps(), "Number of fixings. The last is at maturity, and the spot is not one."),
+                required(
+                    "steps",
+                    steps(),
+                    "Number of fixing dates. The last is at maturity, and the initial spot price is not part of the \
+                     average.",
+                ),
                 with_default("averaging", Type::Enum(&["arithmetic", "geometric"]), "arithmetic", "Averaging method."),
             ]),
             with(json!({"steps": 252})),
@@ -134,7 +139,7 @@ pub fn describe() -> Kind {
         ),
         model(
             "bootstrap",
-            "Bootstrap distribution of a statistic. Its standard error is the square root of `variance`, \
+            "Bootstrap distribution of a statistic. The statistic's standard error is the square root of `variance`, \
              whereas `stderr` is only the Monte Carlo error.",
             vec![
                 required("column", Type::Blob, "The data, as a 1-D `.npy` blob."),

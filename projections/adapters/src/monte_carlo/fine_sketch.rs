@@ -10,16 +10,18 @@ use alloc::vec::Vec;
 use forge_spec::encoding::at_most;
 use serde::{Deserialize, Serialize};
 
-/// Maximum spread of clustered values, in coarse buckets.
+/// The fine quantile sketch is used only if all values lie within this many consecutive buckets of the ordinary, coarse
+/// sketch.
 pub const SPAN: u64 = 32;
 /// Maximum number of buckets. Above it, adjacent buckets are merged pairwise.
 pub const BUCKETS_MAX: usize = 512;
-/// Number of low bits that a coarse bucket ignores.
+/// Number of low bits of a double that the ordinary, coarse quantile sketch ignores when it chooses the value's bucket.
 const COARSE: u8 = (52 - FRACTION_BITS) as u8;
-/// Number of low bits that are always ignored, as rounding noise.
+/// Number of low bits of a double that even the narrowest buckets ignore, because those bits are rounding noise.
 const FINEST: u8 = 12;
 
-/// Counts per bucket, keyed by a value's bit pattern (including the sign) without the low `shift` bits.
+/// A quantile sketch with very narrow buckets, for values that are tightly clustered. It holds a count per bucket,
+/// keyed by a value's bit pattern (including the sign) without the low `shift` bits.
 ///
 /// Keys ascend, counts are nonzero, and `shift` is the smallest that yields at most [`BUCKETS_MAX`] buckets.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,7 +37,8 @@ impl Default for FineSketch {
 }
 
 impl FineSketch {
-    /// Returns a summary's fine sketch, reconstructing it if it was omitted because all values share one bucket.
+    /// Returns a summary's fine quantile sketch, or `None` if its values are not tightly clustered. A summary omits the
+    /// sketch if all values share one bucket, and in that case the sketch is reconstructed.
     pub fn of(summary: &Summary) -> Option<FineSketch> {
         if summary.fine_sketch.is_some() {
             return summary.fine_sketch.clone();
@@ -103,7 +106,8 @@ impl FineSketch {
         });
     }
 
-    /// Returns whether the values are normal numbers that lie within [`SPAN`] coarse buckets.
+    /// Returns whether the values are close enough together for a fine sketch: they lie within [`SPAN`] buckets of the
+    /// coarse sketch, and are neither zero nor subnormal.
     fn is_clustered(&self) -> bool {
         let coarse = |bucket: Option<&(u64, u64)>| bucket.map_or(0, |(key, _)| key >> (COARSE - self.shift));
         let first = coarse(self.buckets.first());
@@ -137,7 +141,8 @@ impl FineSketch {
         self.buckets.is_empty()
     }
 
-    /// Returns whether a summary must include a fine sketch: its values are clustered but span several fine buckets.
+    /// Returns whether a summary must include a fine quantile sketch besides the coarse `sketch`. It must if its values
+    /// are tightly clustered, but do not all fall into a single one of the narrowest buckets.
     pub fn is_needed(summary: &Summary, sketch: &Sketch) -> bool {
         let side = if sketch.positive.is_empty() { &sketch.negative } else { &sketch.positive };
         let has_one_sign = sketch.zero == 0 && (sketch.positive.is_empty() || sketch.negative.is_empty());
@@ -148,7 +153,8 @@ impl FineSketch {
         is_clustered && one_bucket(summary).is_none()
     }
 
-    /// Returns whether a summary's fine sketch is consistent with the coarse one.
+    /// Returns whether a summary's fine quantile sketch, if it has one, is well-formed and has the same counts as the
+    /// coarse `sketch`.
     pub fn fits(summary: &Summary, sketch: &Sketch) -> bool {
         let Some(fine) = &summary.fine_sketch else { return true };
         let is_well_formed =
@@ -170,7 +176,8 @@ impl FineSketch {
     }
 }
 
-/// Returns the fine bucket that contains all of a summary's values, if there is one.
+/// Returns the key of the narrowest bucket that contains all of a summary's values, or `None` if they span several such
+/// buckets.
 fn one_bucket(summary: &Summary) -> Option<u64> {
     let min = summary.min.value();
     let max = summary.max.value();

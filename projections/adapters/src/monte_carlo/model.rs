@@ -29,7 +29,7 @@ pub struct Gbm {
     pub dividend_yield: f64,
     /// Annualized volatility, as a fraction.
     pub volatility: f64,
-    /// In years.
+    /// Time to maturity, in years.
     pub maturity: f64,
     pub option: Right,
 }
@@ -43,7 +43,7 @@ pub struct Heston {
     pub rate: f64,
     /// Continuous dividend yield, as a fraction per year.
     pub dividend_yield: f64,
-    /// In years.
+    /// Time to maturity, in years.
     pub maturity: f64,
     pub option: Right,
     /// The number of time steps. Never 0 after validation.
@@ -68,12 +68,14 @@ impl Heston {
         Gbm { spot, strike, rate, dividend_yield, volatility: 0.0, maturity, option }
     }
 
-    /// Returns whether the variance gets close enough to zero for the QE scheme to need its exponential branch.
+    /// Returns whether the variance gets close enough to zero that Andersen's quadratic-exponential (QE) scheme needs
+    /// its exponential branch, which is slower.
     pub fn can_reach_zero(&self) -> bool {
         self.xi * self.xi >= 3.0 * self.kappa * self.theta
     }
 
-    /// Returns the number of steps below which the QE scheme's bias can exceed about 0.5% of an at-the-money price.
+    /// Returns the number of time steps below which the simulation's discretization bias can exceed about 0.5% of an
+    /// at-the-money price.
     ///
     /// A step must be short compared with the time in which the variance reverts to its mean or diffuses to zero.
     pub fn accurate_steps_min(&self) -> u32 {
@@ -92,7 +94,7 @@ impl Heston {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Monitoring {
     Continuous,
-    /// On this many equally spaced dates, the last of which is the maturity.
+    /// The barrier is checked on this many equally spaced dates, the last of which is the maturity.
     Discrete(u32),
 }
 
@@ -150,10 +152,10 @@ pub enum Model {
     PortfolioVar {
         weights: Vec<f64>,
         mean: Vec<f64>,
-        /// The packed lower triangle, in row-major order.
+        /// The lower triangle of the covariance matrix, packed row by row.
         covariance: Vec<f64>,
     },
-    /// A statistic of a resampled column.
+    /// The mean or the median of a random resample of the data in the blob `column`.
     Bootstrap {
         column: Digest,
         median: bool,

@@ -29,14 +29,15 @@ pub enum Params {
     Barrier {
         #[serde(flatten)]
         gbm: Gbm,
-        /// `None` for continuous monitoring.
+        /// The number of dates on which the barrier is monitored, or `None` for continuous monitoring.
         steps: Option<u32>,
         barrier: f64,
-        /// Never empty after validation.
+        /// `up` if the barrier is hit from below, or `down` if from above. Validation fills it in if the spec omits it.
         #[serde(default)]
         direction: String,
         knock: String,
-        /// `None` after validation if discrete monitoring was only implied by `steps`.
+        /// `continuous` or `discrete`. It stays `None` after validation if discrete monitoring was only implied by
+        /// `steps`, which produces a warning.
         monitoring: Option<String>,
     },
     Integral {
@@ -51,7 +52,7 @@ pub enum Params {
     Heston(Heston),
     PortfolioVar {
         weights: Vec<f64>,
-        /// Always `Some` after validation.
+        /// The expected return of each asset. Validation fills in zeros if the spec omits it.
         mean: Option<Vec<f64>>,
         covariance: Covariance,
     },
@@ -161,7 +162,10 @@ fn check_heston(heston: &mut Heston, faults: &mut Faults) {
     }
     // With longer steps, the expectation in the martingale correction can be infinite.
     if f64::from(heston.steps) < heston.rho * heston.xi * heston.maturity {
-        let detail = format!("the QE scheme requires at least `rho` × `xi` × `maturity` steps, got {}", heston.steps);
+        let detail = format!(
+            "the Heston model's QE scheme requires at least `rho` × `xi` × `maturity` steps, got {}",
+            heston.steps
+        );
         let fix = if heston.accurate_steps_min() <= STEPS_MAX as u32 {
             format!("use `params.steps={}`", heston.default_steps())
         } else {
@@ -175,7 +179,8 @@ fn check_heston(heston: &mut Heston, faults: &mut Faults) {
 fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut Faults) {
     const UPPER: &str = "/spec/params/upper";
     if !(1..=expr::VARIABLES_MAX as usize).contains(&lower.len()) {
-        let detail = format!("the domain must have 1 to {} dimensions, got {}", expr::VARIABLES_MAX, lower.len());
+        let detail =
+            format!("the integration domain must have 1 to {} dimensions, got {}", expr::VARIABLES_MAX, lower.len());
         faults.add(
             "/spec/params/lower",
             FailureCode::OutOfRange,
@@ -189,7 +194,8 @@ fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut F
             format!("the upper bound of x{i} must exceed the lower bound, got [{:?}, {:?}]", lower[i], upper[i]);
         faults.add(format!("{UPPER}/{i}"), FailureCode::OutOfRange, detail, "swap the bounds and negate the result");
     } else if !volume(lower, upper).is_normal() {
-        let detail = format!("the domain's volume overflows or underflows a double: {:?}", volume(lower, upper));
+        let detail =
+            format!("the integration domain's volume overflows or underflows a double: {:?}", volume(lower, upper));
         faults.add(UPPER, FailureCode::OutOfRange, detail, "rescale some of the coordinates");
     } else {
         compile(expression, Names::Box(lower.len() as u32), faults);

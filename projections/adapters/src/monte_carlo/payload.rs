@@ -23,7 +23,8 @@ pub struct Payload {
     pub edges: Option<Vec<f64>>,
     /// Whether to build quantile sketches.
     pub sketch: bool,
-    /// Lengths of the whole job's exact lower and upper tail, or 0 if one is not needed.
+    /// How many of the smallest and of the largest samples the whole job needs for exact quantiles. A length is 0 if
+    /// that tail is not needed.
     pub tail_lengths: [u64; 2],
     /// Number of samples in the whole job.
     pub samples: u64,

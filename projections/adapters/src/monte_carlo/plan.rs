@@ -1,4 +1,4 @@
-//! Splits samples into shards, and bounds what each of them stores.
+//! Splits a job's samples into shards, and bounds how much data each shard stores.
 
 use super::expr::Variable;
 use super::model::Model;
@@ -17,9 +17,11 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards when the planner chooses the shard size.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
-/// Maximum number of shards that each store a blob, which counts against the project's quota and is read to reduce.
+/// Maximum number of shards if each shard stores a blob with its histogram or quantile data. Those blobs count against
+/// the project's quota, and the hub reads them all to compute the result.
 const BLOB_SHARDS_MAX: u64 = 1 << 16;
-/// Upper bound on the encoding of a summary without its tails: up to 9 bytes for each bin and bucket.
+/// Upper bound on the encoded size of a shard's statistics, apart from the extreme values that it keeps. It allows up
+/// to 9 bytes for each histogram bin and each bucket of the quantile sketch.
 const DISTRIBUTION_BYTES_MAX: u64 = 256 << 10;
 
 /// Returns the estimated time per sample for the model and its moments, at least 1 ns.
@@ -145,7 +147,8 @@ pub fn place_in_tail(q: f64, count: u64) -> Option<(usize, u64)> {
     Some(if q < 0.5 { (0, rank) } else { (1, count.saturating_sub(1 + rank)) })
 }
 
-/// Returns the lengths of the exact lower and upper tail, or 0 for one that is not needed.
+/// Returns how many of the smallest and of the largest samples the job has to keep to compute its quantiles exactly. A
+/// length is 0 if that tail is not needed.
 pub fn tail_lengths(spec: &Spec) -> [u64; 2] {
     let mut lengths = [0; 2];
     if !spec.exact_tail {
@@ -165,12 +168,14 @@ pub fn tail_lengths(spec: &Spec) -> [u64; 2] {
     lengths
 }
 
-/// Returns the most values that a shard of `count` samples keeps of the lower and the upper tail.
+/// Returns how many of its smallest and of its largest values a shard of `count` samples keeps, at most, for the job's
+/// exact quantiles.
 pub fn tail_shares(spec: &Spec, count: u64) -> [u64; 2] {
     tail_lengths(spec).map(|length| tail::share(length, count, spec.samples))
 }
 
-/// Returns an upper bound on the size of an encoded summary with tails of these lengths.
+/// Returns an upper bound on the encoded size of a shard's statistics, if they include this many of its smallest and of
+/// its largest values.
 pub fn distribution_bytes_max(tail_lengths: [u64; 2]) -> u64 {
     DISTRIBUTION_BYTES_MAX + 8 * (tail_lengths[0] + tail_lengths[1])
 }

@@ -106,13 +106,14 @@ fn sketched(summary: &Summary) -> (Vec<(f64, u64)>, f64) {
     (buckets, error)
 }
 
-/// Samples in order from one extreme inwards.
+/// The samples in sorted order, starting from either the smallest or the largest, for computing the statistics of that
+/// tail.
 struct Side(Vec<Run>);
 
 /// Samples of equal value.
 struct Run {
     value: f64,
-    /// The count and the sum of all samples before this run.
+    /// The number of samples before this run of equal values. `sum_before` is their sum.
     start: u64,
     sum_before: f64,
     end: u64,
@@ -151,8 +152,9 @@ impl Side {
 
     /// Returns the standard error of [`Side::mean`], if the first `count` samples are the tail of `total`.
     ///
-    /// The error comes from the mean excess over the quantile, which allows for an uncertain quantile. Source:
-    /// B. J. Manistre and G. H. Hancock, "Variance of the CTE estimator", North American Actuarial Journal 9 (2005).
+    /// The error is computed from the samples' excess over the quantile, which allows for the quantile itself being
+    /// uncertain. Source: B. J. Manistre and G. H. Hancock, "Variance of the CTE estimator", North American Actuarial
+    /// Journal 9 (2005).
     fn mean_error(&self, count: f64, total: u64) -> f64 {
         let (tail, rest) = self.0.split_at(self.0.partition_point(|run| run.end as f64 <= count));
         let Some(quantile) = rest.first() else { return f64::NAN };

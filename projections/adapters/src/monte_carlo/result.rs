@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 
 /// Approximate number of bins in a suggested histogram.
 const SUGGESTED_BINS: u32 = 20;
-/// The two models whose answer is not the mean of their samples.
+/// The names of the two models whose main result is not just the mean of their samples. A portfolio reports its value
+/// at risk, and a bootstrap reports the spread of its resamples as the error.
 const PORTFOLIO_VAR: &str = "portfolio_var";
 const BOOTSTRAP: &str = "bootstrap";
 
@@ -112,7 +113,8 @@ impl Quantile {
         }
     }
 
-    /// Formats a value with the digits that the sketch supports.
+    /// Formats a value that has no error estimate: with 6 significant digits if the quantile is exact, and with 3 if it
+    /// is estimated from a sketch.
     fn without_error(&self, value: f64) -> String {
         rounded_to(value, if self.exact { 6 } else { 3 })
     }
@@ -133,21 +135,29 @@ impl Document for MonteCarloResult {
             required("nan", unsigned(), "Number of NaN samples."),
         ];
         let quantile = vec![
-            required("q", float(), "The probability."),
+            required("q", float(), "The quantile's probability, such as 0.99 for p99."),
             required("value", float(), "The quantile."),
             optional(
                 "low",
                 float(),
                 "Lower end of the quantile's 95% confidence interval; −∞ if there are too few samples.",
             ),
-            optional("high", float(), "Upper end of that interval, which covers both sampling and `relative_error`."),
+            optional(
+                "high",
+                float(),
+                "Upper end of the quantile's 95% confidence interval, which covers both sampling and `relative_error`.",
+            ),
             required(
                 "expected_shortfall",
                 float(),
                 "Mean of the tail beyond the quantile (CVaR): the lowest fraction `q` of the samples if `q` is at most \
                  0.5, and the highest fraction 1 − `q` otherwise. Like `value`, it is negative for a portfolio's loss.",
             ),
-            optional("expected_shortfall_stderr", float(), "Its standard error, from sampling and `relative_error`."),
+            optional(
+                "expected_shortfall_stderr",
+                float(),
+                "Standard error of `expected_shortfall`, from sampling and `relative_error`.",
+            ),
             required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
             required(
                 "exact",
@@ -263,7 +273,7 @@ impl Document for MonteCarloResult {
     }
 }
 
-/// The quantity that a result leads with.
+/// The quantity that the summary and the report of a result show first.
 enum Headline<'a> {
     /// The mean of the samples, which is a price, an integral or an expected value.
     Mean,
@@ -302,7 +312,8 @@ impl MonteCarloResult {
         Summary::estimate(self.mean.0, self.stderr.and_then(Float::finite))
     }
 
-    /// Returns the standard deviation of the samples, which every document implies, even one without a `variance`.
+    /// Returns the standard deviation of the samples. It is derived from `stderr`, so that it is available even if the
+    /// job did not request `variance`.
     fn standard_deviation(&self) -> Option<f64> {
         Some(self.stderr?.finite()? * libm::sqrt(self.samples as f64))
     }

@@ -12,15 +12,16 @@ use serde::{Deserialize, Serialize};
 pub(super) const FRACTION_BITS: u32 = 7;
 /// Number of buckets between consecutive powers of two, at the sketch's full resolution.
 pub const BUCKETS_PER_OCTAVE: usize = 1 << FRACTION_BITS;
-/// Number of octaves spanned by finite doubles, starting at 2⁻¹⁰⁷⁴.
+/// Number of octaves (intervals between consecutive powers of two) that finite doubles span, starting at 2⁻¹⁰⁷⁴.
 const OCTAVES: usize = 1074 + 1024;
-/// Offset from a normal double's exponent field to its octave.
+/// Adding this to the exponent field of a normal double gives its octave, which counts the powers of two from 2⁻¹⁰⁷⁴.
 const OCTAVE_OF_FIELD: u32 = 1074 - 1023;
 /// Number of possible keys.
 pub const KEYS: u32 = (OCTAVES * BUCKETS_PER_OCTAVE) as u32;
 /// Maximum number of buckets, which bounds the sketch of any number of samples.
 pub const BUCKETS_MAX: usize = 12_288;
-/// The shift at which all possible keys fit in [`BUCKETS_MAX`] buckets.
+/// The most low bits that ever have to be cleared from the bucket keys to widen the buckets. With that many cleared,
+/// all possible keys fit in [`BUCKETS_MAX`] buckets.
 const SHIFT_MAX: u8 = 6;
 const _: () = assert!((2 * KEYS as usize) >> SHIFT_MAX <= BUCKETS_MAX);
 /// Bound on the relative error of the midpoint of a bucket that was not widened.
@@ -63,7 +64,8 @@ pub fn midpoint(key: u32) -> f64 {
     f64::from_bits((doubled >> (FRACTION_BITS + 1)).max(1))
 }
 
-/// Counts per bucket. Keys ascend and counts are nonzero.
+/// A quantile sketch: the number of samples in each of many narrow ranges of values (buckets). Bucket keys ascend, and
+/// counts are nonzero.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sketch {
     /// Number of low bits that are cleared in every key: the smallest that yields at most [`BUCKETS_MAX`] buckets.
@@ -110,7 +112,8 @@ impl Sketch {
         }
     }
 
-    /// Returns whether the number of buckets is within the limit, and large enough to explain their width.
+    /// Returns whether the sketch is one that an honest agent could produce: it has at most the maximum number of
+    /// buckets, and its buckets were not widened more than necessary.
     pub fn has_valid_width(&self) -> bool {
         self.len() <= BUCKETS_MAX && (self.shift == 0 || self.len() > BUCKETS_MAX / 2)
     }

@@ -35,7 +35,7 @@ pub enum Output {
 /// The bins of a histogram.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Bins {
-    /// Strictly increasing.
+    /// The edges of the bins, in strictly increasing order.
     pub edges: Vec<f64>,
 }
 
@@ -50,11 +50,11 @@ pub struct Spec {
     pub seed: u64,
     pub stream: u64,
     pub antithetic: bool,
-    /// Sorted. Always `Some` after validation.
+    /// The statistics to compute, sorted. Validation fills in the defaults, so this is always `Some` afterwards.
     outputs: Option<Vec<Output>>,
-    /// `None` if no histogram was requested.
+    /// The histogram's bins, or `None` if no histogram was requested.
     hist: Option<Bins>,
-    /// In the client's order. Empty if quantiles were not requested.
+    /// The quantiles to compute, in the order in which the client listed them. Empty if none were requested.
     quantiles: Option<Vec<f64>>,
     pub exact_tail: bool,
     /// Whether warnings are treated as errors.
@@ -67,12 +67,14 @@ impl Spec {
         self.outputs.iter().flatten().any(|wanted| *wanted == output)
     }
 
-    /// Returns whether the job needs a sketch: for its quantiles, or for the error of its variance.
+    /// Returns whether the job needs a quantile sketch (an approximate distribution of its samples), either for its
+    /// quantiles or for the standard error of its variance.
     pub fn needs_sketch(&self) -> bool {
         self.wants(Output::Quantiles) || self.wants(Output::Variance)
     }
 
-    /// Returns whether the job needs more than the moments of its samples, so that each shard stores a blob.
+    /// Returns whether the job needs a histogram or a quantile sketch, and not only sums and counts. If so, each shard
+    /// stores its distribution in a blob.
     pub fn needs_distribution(&self) -> bool {
         self.needs_sketch() || self.wants(Output::Hist)
     }

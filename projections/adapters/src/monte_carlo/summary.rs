@@ -12,12 +12,14 @@ use forge_event::Digest;
 use forge_spec::json::CANONICAL_NAN;
 use serde::{Deserialize, Serialize};
 
-/// The result of a shard. The log records it, so whatever depends on the number of bins or samples is in a blob.
+/// The result of a shard. It is written to the log, so it must be small. Anything whose size depends on the number of
+/// bins or samples is in a blob.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
-    /// The [`Summary::moments`] of the samples.
+    /// The counts, sums, minimum and maximum of the shard's samples; see [`Summary::moments`].
     pub moments: Summary,
-    /// The blob with their whole [`Summary`], if the job needs more than the moments.
+    /// The blob with the samples' full [`Summary`], including histogram and quantile data. `None` if the job needs
+    /// neither.
     pub distribution: Option<Digest>,
 }
 
@@ -62,9 +64,11 @@ pub struct Summary {
     pub hist: Option<Histogram>,
     /// Quantile sketch of the finite values.
     pub sketch: Option<Sketch>,
-    /// The lower and upper [tail](super::tail) of the non-NaN values, each in descending order.
+    /// The smallest and the largest values other than NaN, kept for exact quantiles; see [`tail`](super::tail). The
+    /// smallest are negated, and each list is in descending order.
     pub tails: [Vec<FloatBits>; 2],
-    /// Present if the values are clustered but span several fine buckets.
+    /// A quantile sketch with narrower buckets. Present only if the values are so tightly clustered that `sketch`
+    /// cannot resolve them, but do not all fall into one of the narrow buckets.
     pub fine_sketch: Option<FineSketch>,
 }
 

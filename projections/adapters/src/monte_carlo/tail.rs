@@ -10,14 +10,16 @@ use core::cmp::Reverse;
 /// A quantile is exact if fewer samples than this lie beyond it. Other quantiles are estimated from the sketch.
 pub const TAIL_SAMPLES_MAX: u64 = 1_000_000;
 
-/// What the samples are multiplied by in the lower and the upper tail. Every pair of tails is in this order.
+/// The factors by which samples are multiplied for the lower and the upper tail, so that both tails can be handled as
+/// "the largest values". Every pair of tails is in this order.
 pub const SIGNS: [f64; 2] = [-1.0, 1.0];
 
-/// Returns how many values a shard of `count` samples keeps, for a job that needs the `length` largest of `samples`.
+/// Returns how many of its largest values a shard of `count` samples must keep, so that the job can find the `length`
+/// largest of all its `samples`.
 ///
-/// Samples are independent and identically distributed, so the number of those `length` that fall into the shard is
-/// hypergeometric. By Bernstein's inequality, it exceeds its mean μ by 14√μ + 64 with a probability below e⁻⁹⁶, or
-/// 2⁻¹³⁸. The reduction checks that it did not.
+/// Samples are independent and identically distributed, so the number of the job's `length` largest that fall into the
+/// shard is hypergeometric. By Bernstein's inequality, that number exceeds its mean μ by 14√μ + 64 with a probability
+/// below e⁻⁹⁶, or 2⁻¹³⁸. When the hub computes the job's result, it checks that this did not happen.
 pub fn share(length: u64, count: u64, samples: u64) -> u64 {
     let mean = (u128::from(length) * u128::from(count)).div_ceil(u128::from(samples)) as u64;
     (mean + 14 * (mean.isqrt() + 1) + 64).min(length).min(count)

@@ -16,27 +16,31 @@ use forge_contract::adapter::{Blobs, Fault};
 use forge_event::ShardIndex;
 use forge_spec::encoding::decode;
 
-/// The result or its blob is malformed, or they do not belong together.
+/// Failed check: the result or its blob is malformed, or the two do not belong together.
 pub const CHECK_FORM: u32 = 1 << 0;
-/// The sample count is wrong, or less than the number of non-finite values.
+/// Failed check: the sample count is wrong, or less than the number of non-finite values.
 pub const CHECK_COUNT: u32 = 1 << 1;
-/// The histogram is missing, was not requested, has the wrong shape, or does not count every value once.
+/// Failed check: the histogram is missing, was not requested, has the wrong shape, or does not count every value once.
 pub const CHECK_HIST: u32 = 1 << 2;
-/// The sketch is missing, was not requested, or does not count every finite value once.
+/// Failed check: the quantile sketch is missing, was not requested, or does not count every finite value once.
 pub const CHECK_SKETCH: u32 = 1 << 3;
-/// A sum is not in its canonical form.
+/// Failed check: the exact sum of the samples, or of their squares, is not encoded in its canonical form.
 pub const CHECK_SUM_FORM: u32 = 1 << 4;
-/// The minimum and maximum contradict each other, the counts or the sketch.
+/// Failed check: the minimum and maximum contradict each other, the counts or the quantile sketch.
 pub const CHECK_RANGE: u32 = 1 << 5;
-/// `n·min ≤ sum ≤ n·max` does not hold.
+/// Failed check: the sum of the samples is impossible for their minimum and maximum, since `n·min ≤ sum ≤ n·max` does
+/// not hold.
 pub const CHECK_SUM_BOUNDS: u32 = 1 << 6;
-/// `n·Σx² ≥ (Σx)²` does not hold.
+/// Failed check: the sum of squares is impossible. Either `n·Σx² ≥ (Σx)²` does not hold, or it is larger than the
+/// minimum and maximum allow.
 pub const CHECK_CAUCHY_SCHWARZ: u32 = 1 << 7;
-/// A tail is missing, was not requested, is unsorted, or contradicts the sketch.
+/// Failed check: a list of extreme values for exact quantiles is missing, was not requested, is unsorted, or
+/// contradicts the quantile sketch.
 pub const CHECK_TAIL: u32 = 1 << 8;
-/// A value is outside the model's range.
+/// Failed check: the minimum or maximum is a value that the model cannot produce, such as a negative payoff.
 pub const CHECK_MODEL: u32 = 1 << 9;
-/// The values are clustered, but the fine sketch is missing.
+/// Failed check: the values are tightly clustered, but the result lacks the finer quantile sketch that such values
+/// need.
 pub const CHECK_FINE_SKETCH: u32 = 1 << 10;
 
 /// Checks the moments in a result, and returns a bit mask of the checks that failed.
@@ -197,7 +201,8 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     is_within_extremes && squares * finite >= IBig::from(sum.sqr())
 }
 
-/// Checks that a tail has the planned length, descends from the extreme, and agrees with the sketch value by value.
+/// Checks a shard's list of its most extreme values (`side` 0 for the smallest, 1 for the largest). The list must have
+/// the planned length, be sorted, start at the minimum or maximum, and agree with the quantile sketch value by value.
 fn tail_is_consistent(summary: &Summary, side: usize, share: u64) -> bool {
     let tail = &summary.tails[side];
     if tail.len() as u64 != share.min(summary.count - summary.nan) {

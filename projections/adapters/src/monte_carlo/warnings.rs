@@ -15,18 +15,20 @@ use forge_event::FailureCode;
 use forge_spec::results::format::{counted, grouped, percent, rounded, rounded_to};
 use forge_spec::results::report::non_finite_warnings;
 
-/// Above these values, a parameter was probably given in percent.
+/// A parameter above its limit here gets a warning, because it was probably given in percent instead of as a fraction.
 const VOLATILITY_PLAUSIBLE_MAX: f64 = 2.0;
 const RATE_PLAUSIBLE_MAX: f64 = 0.25;
 const VARIANCE_PLAUSIBLE_MAX: f64 = 1.0;
 const XI_PLAUSIBLE_MAX: f64 = 10.0;
-/// From this value on, a maturity was probably given in days or months.
+/// A maturity of at least this many years gets a warning, because it was probably given in days or months.
 const MATURITY_IMPLAUSIBLE_MIN: f64 = 30.0;
-/// With fewer samples, the standard error is itself too uncertain.
+/// A job with fewer samples gets a warning, because its standard error is itself too uncertain.
 const SAMPLES_RELIABLE_MIN: u64 = 100;
-/// With fewer samples beyond a quantile, the probability that it stands for has a relative error of more than 20%.
+/// A job gets a warning if fewer samples than this lie beyond a requested quantile. The tail probability then has a
+/// relative error of more than 20%.
 const TAIL_SAMPLES_RELIABLE_MIN: f64 = 25.0;
-/// If one sample has a larger share of the variance, the central limit theorem does not apply yet.
+/// A job gets a warning if a single sample accounts for more than this fraction of the variance. The central limit
+/// theorem then does not apply yet, so the standard error is unreliable.
 const VARIANCE_SHARE_MAX: f64 = 0.05;
 
 /// A problem with a spec.
@@ -34,7 +36,7 @@ const VARIANCE_SHARE_MAX: f64 = 0.05;
 pub struct Warning {
     /// JSON pointer to the field, relative to the spec.
     pub field: String,
-    /// The error code under `strict`.
+    /// The error code with which the job is rejected if its spec sets `strict`.
     pub code: FailureCode,
     pub detail: String,
     pub fix: String,
@@ -206,7 +208,8 @@ fn argument(value: f64) -> String {
     format!("{:?}", format!("{value:.5e}").parse().unwrap_or(value))
 }
 
-/// Returns the time from which the squared price has infinite expectation.
+/// Returns the time in years beyond which the squared price in the Heston model has an infinite expectation, or
+/// infinity if it never does.
 ///
 /// Source: L. Andersen and V. Piterbarg, "Moment explosions in stochastic volatility models", Finance and Stochastics
 /// 11 (2007) 29-50, proposition 3.1.

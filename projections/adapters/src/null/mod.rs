@@ -23,9 +23,9 @@ use serde_json::Value;
 /// Maximum time that a shard may sleep.
 pub const SLEEP_US_MAX: u64 = 3_600_000_000;
 
-/// The result's size differs from the spec.
+/// Failed check: the result's size differs from the spec's `payload_bytes`.
 pub const CHECK_LENGTH: u32 = 1 << 0;
-/// The result contains a nonzero byte.
+/// Failed check: the result contains a nonzero byte.
 pub const CHECK_ZERO: u32 = 1 << 1;
 
 const PAYLOAD_BYTES: usize = 9;

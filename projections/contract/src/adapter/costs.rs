@@ -6,12 +6,13 @@ use serde::{Deserialize, Serialize};
 
 /// The CPU time of each shard of a stage according to the adapter's cost model, in nanoseconds.
 ///
-/// Stored as runs of consecutive shards with equal cost: (number of shards up to the end of the run, cost of one).
+/// Consecutive shards with equal cost are stored as one pair: the index after the last of them, and the cost of each.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShardCosts(Vec<(u64, u64)>);
 
 impl ShardCosts {
-    /// Returns the costs of `cells` equally expensive cells, with `cells_per_shard` in every shard but the last.
+    /// Returns the costs for a stage of `cells` units of work that take `cell_ns` each, with `cells_per_shard` of them
+    /// in every shard but the last.
     pub fn even(cells: u64, cells_per_shard: u64, cell_ns: u64) -> ShardCosts {
         let mut costs = ShardCosts::default();
         let rest = cells % cells_per_shard;
@@ -35,7 +36,8 @@ impl ShardCosts {
         }
     }
 
-    /// Returns the runs as (number of shards, cost of one).
+    /// Returns each run of consecutive shards with equal cost, as its number of shards and the cost of one shard in
+    /// nanoseconds.
     pub fn runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         let starts = core::iter::once(0).chain(self.0.iter().map(|(end, _)| *end));
         self.0.iter().zip(starts).map(|((end, ns), start)| (end - start, *ns))

@@ -3,13 +3,15 @@
 use alloc::string::String;
 use forge_event::{Diagnostic, EffectFailure, FailureCode, Runs};
 
-/// Why planning, validation or reduction failed. It becomes the job's `error`.
+/// Why an adapter could not plan a job, validate it or compute its result. It becomes the job's `error`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fault {
     pub code: FailureCode,
-    /// What was found. The log may record it, so the fix belongs in [`super::Adapter::advice`].
+    /// What went wrong. The log may record this text, so advice on how to fix the problem belongs in
+    /// [`super::Adapter::advice`] instead.
     pub detail: String,
-    /// If the output failed its final check: the first-stage shards of which at least one has a wrong result.
+    /// If the job's output failed its final check, the shards of the first stage that may be to blame. At least one of
+    /// them has a wrong result. Empty for any other fault.
     pub suspects: Runs,
 }
 
@@ -19,7 +21,8 @@ impl Fault {
         Fault { code, detail: detail.into(), suspects: Runs::default() }
     }
 
-    /// Returns the fault for an output that failed its final check. The hub has the `suspects` computed again.
+    /// Returns the fault for a job whose combined output failed its final check. The hub reacts by having agents
+    /// compute the shards in `suspects` again.
     pub fn wrong_output(suspects: Runs) -> Fault {
         Fault { suspects, ..Fault::new(FailureCode::WrongOutput, "the output failed its final check") }
     }

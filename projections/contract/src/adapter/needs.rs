@@ -1,4 +1,6 @@
-//! Resources that each task takes from its row. The rules cannot read tables, so these columns are part of the plan.
+//! Resource requirements that differ between the tasks of a job, because each task takes them from its row of
+//! parameters. The hub's decision logic cannot read the blob with the parameter table, so these columns are copied into
+//! the plan.
 
 use alloc::vec::Vec;
 use forge_event::{Digest, ShardIndex};
@@ -19,7 +21,8 @@ pub struct Inputs {
     /// The files that all shards read, with their sizes in bytes. The largest are listed individually, and the rest as
     /// one entry.
     shared: Vec<(Digest, u64)>,
-    /// The sizes in KiB of the files that only one shard reads. A shard's total is the sum over all columns.
+    /// The sizes in KiB of the files that only one task reads. Each column gives one size for every task, and a task's
+    /// total is the sum over all columns.
     own_kib: Vec<Column>,
 }
 
@@ -52,7 +55,7 @@ impl Inputs {
 }
 
 impl TaskNeeds {
-    /// Returns the columns that set a task's CPUs, memory or time limit.
+    /// Returns the per-task values of whichever of CPUs, memory and time limit differ between tasks.
     pub fn columns(&self) -> impl Iterator<Item = &Column> {
         self.cpus.iter().chain(&self.memory_mib).chain(&self.time_limit_s)
     }
@@ -63,7 +66,8 @@ impl TaskNeeds {
     }
 }
 
-/// A number for each row of one axis of a grid.
+/// A number for each task of a job, such as its CPUs, stored compactly. The tasks are all combinations of the rows of
+/// several parameter axes, and the number depends on the task's row in just one axis.
 ///
 /// # Examples
 /// ```
@@ -75,9 +79,10 @@ impl TaskNeeds {
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {
-    /// The number of consecutive tasks that have the same row.
+    /// The number of consecutive tasks that use the same row of the parameter axis, and so have the same value.
     stride: u32,
-    /// Runs of equal rows: the number of rows up to the end of the run, and their value. Never empty.
+    /// The values, run-length encoded. Each pair is a run of rows with the same value: the index after its last row,
+    /// and that value. Never empty.
     runs: Vec<(u32, u32)>,
 }
 
@@ -109,7 +114,7 @@ impl Column {
         self.runs.iter().max_by_key(|(_, value)| value).map_or(0, |(end, _)| (end - 1) * self.stride)
     }
 
-    /// Returns a task's value, and the number of tasks from it to the end of its run.
+    /// Returns a task's value, and how many consecutive tasks, starting with this one, are known to have that value.
     fn run_of(&self, task: ShardIndex) -> (u32, u64) {
         let (row_count, _) = self.runs[self.runs.len() - 1];
         let row = task / self.stride % row_count;

@@ -7,13 +7,14 @@ use core::fmt::Debug;
 use core::ops::Range;
 use forge_event::{FailureCode, ShardIndex};
 
-/// How much a job relies on each result of a stage, which decides how those are verified.
+/// How much a job relies on each result of a stage, which decides how strictly the results are verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum Reliance {
     /// Each result is one term of a sum. A sample of the results is spot-checked.
     #[default]
     Summed,
-    /// Later work reads each result. A sample is spot-checked, and the rest are checked if that work fails.
+    /// A later stage, or the computation of the job's result, reads each result. A sample of the results is
+    /// spot-checked, and the rest are checked if that later work fails.
     Read,
     /// The result determines the size or the price of later stages, or is its stage's only result. It must come from an
     /// anchor (an agent that the operator trusts), or be confirmed by another provider.
@@ -21,7 +22,7 @@ pub enum Reliance {
 }
 
 impl Reliance {
-    /// Returns the reliance on a stage of a job of any kind.
+    /// Returns how much a job of any kind relies on each result of the stage with this plan.
     pub fn of(adapter: &dyn Adapter, spec: &[u8], plan: &Plan) -> Reliance {
         match adapter.reducer() {
             Some(_) if plan.shard_count == 1 => Reliance::Decisive,
@@ -31,15 +32,18 @@ impl Reliance {
     }
 }
 
-/// A kind whose results are folded into an [`Accumulator`] for each stage, and then reduced.
+/// The part of an adapter for a built-in kind that combines results. It merges the shards' results into an
+/// [`Accumulator`] for each stage, and finally computes the job's result document from those.
 pub trait Reducer: Adapter {
-    /// Returns a shard's number of cells if it can be resumed after any of them, or `None` if it has to run as a whole.
-    /// Folding the results of its parts in order must produce the same document as folding the result of the whole.
+    /// Returns the number of cells (smallest units of work) in a shard, if the shard can be resumed from a checkpoint
+    /// after any of them. Returns `None` if it has to run as a whole. Merging the results of a shard's parts in order
+    /// must produce the same document as merging the result of the whole shard.
     fn resumable_cells(&self, _spec: &[u8], _plan: &[u8], _shard: ShardIndex) -> Option<u64> {
         None
     }
 
-    /// Returns a plan whose shard 0 is the given range of a shard's [`Reducer::resumable_cells`].
+    /// Returns a plan for resuming a shard from a checkpoint. The plan's shard 0 computes just the range `cells` of the
+    /// original shard's [`Reducer::resumable_cells`].
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, _cells: Range<u64>) -> Vec<u8> {
         plan.to_vec()
     }
@@ -65,20 +69,20 @@ pub trait Reducer: Adapter {
         })
     }
 
-    /// Returns an upper bound on the size of a stage's accumulator. It counts against the project's quota while the job
-    /// is open.
+    /// Returns an upper bound on the size of a stage's accumulator, which is the running aggregate of its results. That
+    /// size counts against the project's quota until the job ends.
     fn accumulator_bytes_max(&self, spec: &[u8], _plan: &Plan) -> u64 {
         self.accumulator_bytes_expected(spec)
     }
 
-    /// Returns an upper bound on the size of the first stage's accumulator, from the spec alone. A job that would not
-    /// fit is rejected at submission.
+    /// Returns an upper bound on the size of the first stage's accumulator (the running aggregate of its results), from
+    /// the spec alone. A job whose accumulator would exceed the project's quota is rejected at submission.
     fn accumulator_bytes_expected(&self, _spec: &[u8]) -> u64 {
         64 * 1024
     }
 
-    /// Returns whether a stage's partitions together take about as much memory as a single accumulator with all
-    /// results.
+    /// Returns whether a stage's results take about the same memory if they are spread over several accumulators
+    /// (partitions) as in a single one. If so, the hub does not reserve a full accumulator's memory for each partition.
     fn accumulators_are_small(&self) -> bool {
         false
     }
@@ -92,8 +96,8 @@ pub trait Reducer: Adapter {
 
 /// The running aggregate of a stage's results.
 ///
-/// Invariant: the same results in any order produce the same [`Accumulator::encode`] on every machine. So use only
-/// integers, or + − × ÷ √ in a fixed order.
+/// Invariant: the same results in any order produce the same [`Accumulator::encode`] on every machine. An
+/// implementation must therefore use only integers, or the floating-point operations + − × ÷ √ in a fixed order.
 pub trait Accumulator: Sync + Send + Debug {
     /// Adds the result of a shard.
     ///
@@ -123,7 +127,8 @@ pub trait Accumulator: Sync + Send + Debug {
     /// Returns the approximate memory use in bytes.
     fn bytes(&self) -> usize;
 
-    /// Returns the result document if it follows from this accumulator alone. This may be slow.
+    /// Returns the job's result document if it can be computed from this accumulator alone, without reading blobs or
+    /// other stages. This may be slow.
     fn finish(&self) -> Option<Vec<u8>> {
         None
     }

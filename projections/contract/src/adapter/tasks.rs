@@ -8,7 +8,8 @@ use alloc::vec::Vec;
 use forge_event::{Digest, DurationMs, JobId, Place, ProgramId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
-/// A kind whose results are kept as a table, with a row for each task.
+/// The part of an adapter for a kind that runs the client's own code. The results are not combined: the hub keeps a
+/// record (a row) of each task's outcome.
 pub trait TaskAdapter: Adapter {
     /// Like [`Adapter::check_inputs`], but also returns the number of tasks.
     ///
@@ -16,12 +17,14 @@ pub trait TaskAdapter: Adapter {
     /// Every fault in the inputs.
     fn check_tasks(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>>;
 
-    /// Returns the options of a spec that an agent has to know, by their names in [`forge_event::Features`].
+    /// Returns the options that a spec uses and that an agent must therefore support, by their names in
+    /// [`forge_event::Features`].
     fn options_used(&self, _spec: &[u8]) -> Vec<String> {
         Vec::new()
     }
 
-    /// Names an option of a spec with which two runs of a task cannot be compared, such as "the network".
+    /// Returns a phrase, such as "the network", for an option of the spec that keeps two runs of a task from being
+    /// compared for verification. Returns `None` if there is no such option.
     fn unrepeatable_option(&self, _spec: &[u8]) -> Option<&'static str> {
         None
     }
@@ -31,12 +34,14 @@ pub trait TaskAdapter: Adapter {
         false
     }
 
-    /// Returns the jobs whose values a spec's tasks read. Each provides them as a list of files, in this order.
+    /// Returns the earlier jobs whose return values this spec's tasks take as arguments. Each of those jobs provides
+    /// its values as a list of files, and the lists are in this order.
     fn argument_jobs(&self, _spec: &[u8]) -> Vec<JobId> {
         Vec::new()
     }
 
-    /// Like [`Adapter::plan`], for a job whose dependencies each provide a tree of files. The job holds their blobs.
+    /// Like [`Adapter::plan`], for a job that reads the outputs of its dependencies. `trees` has the files of each
+    /// dependency, and the job already has a reference to their blobs.
     ///
     /// # Errors
     /// The job fails with this fault.
@@ -44,7 +49,8 @@ pub trait TaskAdapter: Adapter {
         self.plan(&JobProgress::new(spec), PlanHints::default(), blobs)
     }
 
-    /// Returns a plan for the same tasks, in a job in which the first of them has the number `first`.
+    /// Returns a plan for the same tasks, but numbered from `first` on. It is used when tasks are added to a job that
+    /// already has some.
     fn renumber(&self, plan: &[u8], _first: ShardIndex) -> Vec<u8> {
         plan.to_vec()
     }
@@ -64,7 +70,8 @@ pub trait TaskAdapter: Adapter {
         Vec::new()
     }
 
-    /// Returns a valid result as its rows keep it, once its attachment has a `place`.
+    /// Rewrites a valid result for the task's permanent record. The small logs and files that came with the result are
+    /// made to point to `place`, where the hub has stored them.
     fn place(&self, result: &[u8], place: Place) -> Vec<u8>;
 
     /// Splits a result that has passed [`Adapter::check_result`] into the outcomes of the tasks that the attempt
@@ -74,7 +81,7 @@ pub trait TaskAdapter: Adapter {
     /// Identifies the program that a spec runs, whatever its parameters and limits.
     fn program(&self, spec: &[u8]) -> ProgramId;
 
-    /// Returns what a single task of a verified job has produced.
+    /// Returns the part of one task's result that verification compares between agents, with its digest.
     fn product(&self, policy: &TaskPolicy, task: ShardIndex, result: &Arc<[u8]>) -> Product;
 
     /// Returns the result document of a job whose tasks have all succeeded. It depends on what they have produced,
@@ -82,18 +89,20 @@ pub trait TaskAdapter: Adapter {
     fn document(&self, task_count: u64, results: TaskResults<'_>) -> Vec<u8>;
 }
 
-/// The [`TaskOutcome::result`] of each of a job's rows, with the first of the tasks that share it, in ascending order.
+/// The results of a job's tasks in task order. Each item is an encoded result ([`TaskOutcome::result`]) and the number
+/// of the first of the consecutive tasks that share it.
 pub type TaskResults<'a> = &'a mut dyn Iterator<Item = (ShardIndex, Arc<[u8]>)>;
 
-/// The part of a task's result by which its copies are compared.
+/// The part of a task's result that verification compares when several agents have run the task.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Product {
-    /// Leaves out what differs between honest runs of a deterministic program, such as times and where the bytes are
-    /// stored. Of a failure, it covers only the cause.
+    /// The digest of what the task produced. It leaves out what differs between honest runs of a deterministic program,
+    /// such as times and where the bytes are stored. For a failed task, it covers only the cause of the failure.
     pub digest: Digest,
     /// Whether the task has succeeded without producing anything that is compared.
     pub is_empty: bool,
-    /// The result as the task's row has it: with its logs and measurements, and nothing else that `digest` omits.
+    /// The result in the form in which the task's record keeps it. It has everything that `digest` covers, plus the
+    /// logs and measurements, and nothing else.
     pub result: Arc<[u8]>,
 }
 
@@ -120,10 +129,10 @@ pub enum TaskVerdict {
     Checkpointed(Digest),
 }
 
-/// What became of consecutive tasks of one attempt.
+/// How a task ended, or how several consecutive tasks ended if one attempt ran them as a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TaskOutcome {
-    /// At least 1.
+    /// The number of consecutive tasks that this outcome covers. At least 1.
     pub count: u32,
     pub verdict: TaskVerdict,
     /// The blob in which the program has saved its state. A task that failed at its time limit can also have a

@@ -7,7 +7,7 @@ use alloc::string::String;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// A part of a blob. An empty slice refers to no blob, whatever its digest.
+/// A byte range of a blob. If `bytes` is 0, the slice refers to no blob, and its digest is ignored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Slice {
     pub digest: Digest,
@@ -18,7 +18,7 @@ pub struct Slice {
 /// A file, an empty folder or a symbolic link.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TreeEntry {
-    /// Relative to the root, with `/` between its components.
+    /// The path relative to the root of the tree, with `/` between its components.
     pub path: String,
     pub kind: EntryKind,
     /// A file's modification time in nanoseconds since 1970, if it is known. It is not part of any content digest.
@@ -37,10 +37,11 @@ pub enum EntryKind {
     },
     Folder,
     Link {
-        /// Relative to the link's folder, and inside the tree.
+        /// The link's target, relative to the link's folder. It must be inside the tree.
         target: String,
     },
-    /// An input file that was not sent. Tasks can list it, but cannot read it.
+    /// An input file that the client did not upload, for example because it is large. It appears in a task's directory
+    /// listing, but opening it fails.
     Placeholder {
         bytes: u64,
     },
@@ -63,7 +64,7 @@ impl TreeEntry {
         &self.path
     }
 
-    /// Returns where the contents are, if this is a file that has any.
+    /// Returns where a file's contents are stored, or `None` if the entry is not a file or the file is empty.
     pub fn stored(&self) -> Option<&Slice> {
         match &self.kind {
             EntryKind::File { stored, .. } if stored.bytes > 0 => Some(stored),

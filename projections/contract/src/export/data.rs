@@ -1,5 +1,5 @@
-//! The `data` of the event types that do not publish their fields as they are: one table that defines the type, its
-//! construction and its JSON form.
+//! The published `data` of those event types whose fields are not simply published as they are. A single table defines
+//! each type's published fields, how they are computed from the event, and their JSON form.
 //!
 //! The table is an allowlist: a field of an event stays private unless its row names it. A test requires that
 //! `log/event/README.md` lists every field that is left out.
@@ -57,11 +57,12 @@ pub struct Context {
     pub cost: i128,
     /// For `credit.accrued`: what the project is charged, and what the provider is paid.
     pub charge_and_payout: (Credits, Credits),
-    /// The transfer that reserved the credits of the event's job.
+    /// The ledger transfer that reserved credits for the job that the event is about.
     pub hold: Option<TransferId>,
     /// The number of shards of the event's job.
     pub shard_count: u64,
-    /// For `job.succeeded`: the assurance level and the error bound, unless the job has been deleted.
+    /// For `job.succeeded`: the level of verification that the job achieved, and the upper bound on the fraction of its
+    /// results that are wrong. `None` if the job has been deleted.
     pub assurance: Option<(&'static str, String)>,
 }
 
@@ -83,9 +84,9 @@ impl Context {
     }
 }
 
-/// Each row is `Variant "type" { field: Type, derived_field: Type = expression }`. A field without an expression is
-/// converted from the event's field of the same name. In the catalogue of events, it has that field's comment too,
-/// unless it has its own.
+/// Defines `EventData` from a table. Each row is `Variant "type" { field: Type, derived_field: Type = expression }`. A
+/// field without an expression is converted from the event's field of the same name. The event reference documents such
+/// a field with the comment of the event's field, unless the row gives it a comment of its own.
 macro_rules! event_data {
     (@value $e:ident $field:ident) => { $e.$field.export() };
     (@value $e:ident $field:ident $value:expr) => { $value };
@@ -185,9 +186,9 @@ event_data! { |e, cx|
         group: Option<String> = e.group.as_ref().map(|group| group.name.clone()),
         /// The labels that the client has given the job.
         labels: BTreeMap<String, String> = e.labels.iter().cloned().collect(),
-        /// The digest of the spec within `body`.
+        /// The digest of the job's spec, which is part of `body`.
         spec: Digest = Digest::of(&e.spec),
-        /// The digest of `body`.
+        /// The digest of `body`, which is the whole request.
         request: Digest = Digest::of(canonical_request(e).as_bytes()),
         /// The most that the job may cost, if the client has set a limit.
         max_credits: Option<String> = e.limits.max_credits().export(),
@@ -200,7 +201,7 @@ event_data! { |e, cx|
         idempotency: Option<Digest> = cx.idempotency,
         /// The spec, the requirements and the limits, with all defaults filled in, as JSON in hex.
         body: String = hex(canonical_request(e).as_bytes()),
-        /// The same as plain JSON. An integer above 2^53 is a string there.
+        /// The contents of `body` as plain JSON instead of hex. An integer above 2^53 is written as a string.
         body_json: Option<Value> = as_json(canonical_request(e).as_bytes()),
         adapter_version: u16,
     }
@@ -233,7 +234,7 @@ event_data! { |e, cx|
         try_number: u8, digest: Digest, bytes: u64,
         /// The result document in hex, or null if it is stored as a blob.
         document: Option<String> = e.document.as_deref().map(hex),
-        /// The same as plain JSON.
+        /// The contents of `document` as plain JSON instead of hex.
         document_json: Option<Value> = e.document.as_deref().and_then(as_json),
         summary: Option<String> = e.summary.as_deref().map(hex),
     }
@@ -243,7 +244,7 @@ event_data! { |e, cx|
         assurance: String = cx.assurance().0.into(),
         /// An upper bound on the fraction of wrong shard results, at 95% confidence. It is 1 if too little was checked.
         error_bound: String = cx.assurance().1,
-        /// How many shards were spot-checked, and how many passed only the structural checks.
+        /// How many shards were spot-checked, and how many were checked only for the form of their result.
         verification: VerificationCounts = VerificationCounts {
             spot_checked: cx.shard_count.saturating_sub(e.structural),
             structural: e.structural,
@@ -270,7 +271,8 @@ event_data! { |e, cx|
     }
     PreemptionOrdered "preemption.ordered" {
         job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber,
-        /// The job that gets the task's resources. Only auditors see it, because it may be another project's.
+        /// The job that gets the stopped task's resources. Only auditors see this field, because that job may belong to
+        /// another project.
         for_job: Option<String> = Some(e.for_job.to_string()),
         for_shard: Option<ShardIndex> = Some(e.for_shard),
     }
@@ -351,7 +353,7 @@ event_data! { |e, cx|
     CreditAccrued "credit.accrued" {
         transfer: String = cx.transfer(), job: String, provider: String, purpose: Purpose, results: Vec<PaidShards>,
         count: u64, rate: Rate,
-        /// The price of the results, whoever pays it. For what the project has paid, use `cost`.
+        /// The price of the results, whether the project or the hub pays it. For what the project has paid, use `cost`.
         charge: String = cx.charge_and_payout.0.to_string(),
         /// What the provider has earned.
         payout: String = cx.charge_and_payout.1.to_string(),
@@ -450,7 +452,8 @@ fn as_json(bytes: &[u8]) -> Option<Value> {
     serde_json::from_slice(bytes).ok()
 }
 
-/// The log run-length encodes identical results; an export lists each one.
+/// Returns `value` once for each result in the event. The log stores a run of identical results only once, but an
+/// export lists each one.
 fn per_result<T: Clone>(event: &ResultReceived, value: impl Fn(&ResultRun) -> T) -> Vec<T> {
     event.results.iter().flat_map(|run| repeat_n(value(run), run.count as usize)).collect()
 }

@@ -15,7 +15,7 @@ use forge_event::{Digest, EventBatch, EventIndex, KeyId, ProjectId, RequestOrigi
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EventPlace {
     pub index: EventIndex,
-    /// Batch number, starting at 1.
+    /// The number of the event batch (the log entry) that contains the event, starting at 1.
     pub batch: u64,
     pub at: Timestamp,
     pub rules_version: RulesVersion,
@@ -39,16 +39,19 @@ pub struct Exported {
     pub key: Option<KeyId>,
     /// The ID and the name of the user whose API key caused the event.
     pub user: Option<(UserId, String)>,
-    /// Sequence number within the project; `None` without a project or unless the event was replayed.
+    /// The event's sequence number within its project. `None` if the event belongs to no project, or if it was not
+    /// exported by replaying the log.
     pub seq: Option<u64>,
     pub cause: Option<EventIndex>,
-    /// All causes in ascending order, if there is more than one.
+    /// The indexes of all events that caused this one, in ascending order, if there is more than one.
     pub causes: Vec<EventIndex>,
     /// The request that caused a fact.
     pub by: Option<RequestOrigin>,
-    /// Digest of the log head after the batch; set only on the batch's last event.
+    /// The digest at the head of the log's hash chain after the event's batch. It is set only on the last event of a
+    /// batch.
     pub head: Option<Digest>,
-    /// Digests of the log head before and after the batch; `None` unless the event was replayed.
+    /// The digests at the head of the log's hash chain before and after the event's batch. `None` unless the event was
+    /// exported by replaying the log.
     pub chain: Option<(Digest, Digest)>,
     pub data: EventData,
 }

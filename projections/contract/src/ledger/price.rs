@@ -42,12 +42,12 @@ impl Price {
         Credits(self.of_cpu_ms(u128::from(cpus) * u128::from(time.0)))
     }
 
-    /// Returns the charge for metered time, in whole micro-credits.
+    /// Returns the charge for `cpu_ms` milliseconds of CPU time, rounded up to whole micro-credits.
     pub fn of_cpu_ms(self, cpu_ms: u128) -> u128 {
         (cpu_ms * u128::from(self.0.num)).div_ceil(u128::from(self.0.den) * 1000)
     }
 
-    /// Returns the metered time that some micro-credits buy, or `None` if it is free.
+    /// Returns how many milliseconds of CPU time `amount` micro-credits buy, or `None` if the price is zero.
     pub fn cpu_ms_for(self, amount: u128) -> Option<u128> {
         amount.saturating_mul(u128::from(self.0.den) * 1000).checked_div(self.0.num.into())
     }

@@ -1,4 +1,5 @@
-//! Durations as they are written in specs and requests. The module also serves `#[serde(with)]`.
+//! Durations as they are written in specs and requests, such as `90s`. The module can also be named in
+//! `#[serde(with)]`.
 
 use alloc::format;
 use alloc::string::String;

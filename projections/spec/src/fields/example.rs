@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-/// The number of fields that are shown of an object that requires none.
+/// If an object has no required fields, its example in an error message shows this many of its optional fields.
 const OPTIONAL_FIELDS_SHOWN: usize = 2;
 
 impl Type {

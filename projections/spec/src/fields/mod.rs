@@ -51,12 +51,13 @@ pub struct Kind {
     pub example: Value,
 }
 
-/// The fields that a nested object has when another field, the selector, has a given value.
+/// The fields that a nested object of a spec has when another field, the selector, has a given value. For example, the
+/// fields of `params` depend on `model`.
 #[derive(Clone, Debug)]
 pub struct Variant {
-    /// JSON pointer to the object, relative to the spec.
+    /// JSON pointer to the object whose fields this variant describes, such as `/params`, relative to the spec.
     pub object: &'static str,
-    /// JSON pointer to the selector, relative to the spec.
+    /// JSON pointer to the field whose value selects the variant, such as `/model`, relative to the spec.
     pub selector: &'static str,
     /// The selector's value for this variant.
     pub value: &'static str,
@@ -72,7 +73,7 @@ pub struct Field {
     pub name: &'static str,
     pub value: Type,
     pub presence: Presence,
-    /// Empty for dimensionless values.
+    /// The unit of the field's values, such as `m/s`. Empty for dimensionless values.
     pub unit: &'static str,
     /// User documentation, in Markdown.
     pub description: &'static str,
@@ -82,7 +83,7 @@ pub struct Field {
 #[derive(Clone, Debug)]
 pub enum Presence {
     Required,
-    /// The field's description says what happens if it is omitted.
+    /// The field may be omitted, and has no fixed default. Its description says what happens if it is omitted.
     Optional,
     Default(Value),
 }
@@ -117,15 +118,16 @@ pub enum Type {
     Variants,
     /// An object with arbitrary keys.
     Map(Box<Entries>),
-    /// One of several types. Objects are distinguished by their first field, an [`Type::Enum`] with a single value.
-    /// If that field has a default, it may be omitted: the first object that has the most of the given fields applies.
+    /// A value of any one of these types. Object types are told apart by their first field, a [`Type::Enum`] with a
+    /// single value. If that field has a default, it may be omitted. The value is then read as the object type that has
+    /// the most of the given fields, or as the first such type if several tie.
     AnyOf(Vec<Type>),
 }
 
 /// The syntax of a [`Type::Formatted`] string.
 #[derive(Clone, Debug)]
 pub struct Format {
-    /// Completes the sentence "`field` must be …".
+    /// A description of the syntax for error messages. It completes the sentence "`field` must be …".
     pub expected: &'static str,
     pub example: &'static str,
     pub accepts: fn(&str) -> bool,

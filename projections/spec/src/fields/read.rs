@@ -46,7 +46,10 @@ impl Kind {
         valid.map(typed)
     }
 
-    /// Changes the fix of each unknown field that belongs into a variant's object, as `crf` belongs into `video.args`.
+    /// Suggests where to move each unknown field that was put at the wrong level of the spec.
+    ///
+    /// A *variant* is the set of fields that a selector enables, such as the options of one codec. If `crf` is given
+    /// outside `video.args`, for example, the fault's fix becomes "move it into `video.args`".
     fn point_to_variants(&self, spec: &Value, faults: &mut Faults) {
         // Without a selector, any of the variants may be meant.
         let is_possible =
@@ -68,7 +71,8 @@ impl Kind {
 }
 
 impl Variant {
-    /// Validates this variant's object, which may be omitted if it has no required fields.
+    /// Validates the object in `spec` that holds this variant's fields, such as the options of one codec, and fills in
+    /// its defaults. The object may be omitted if it has no required fields.
     fn read(&self, spec: &Value, faults: &mut Faults) -> Option<Value> {
         let pointer = format!("/spec{}", self.object);
         let empty = Value::Object(Map::new());
@@ -100,7 +104,8 @@ struct Node<'a> {
     unit: &'static str,
     /// A valid value for this location, or `null` if none is known.
     example: &'a Value,
-    /// Whether an optional field that is explicitly `null` stays in the output, for merge patches.
+    /// Whether an optional field that is explicitly `null` stays in the output. A JSON merge patch needs that, because
+    /// `null` there means "remove this field".
     keeps_null: bool,
 }
 
@@ -132,7 +137,9 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Names the JSON type that a structured or formatted value must have, unless this value has it.
+    /// Returns the JSON type that `expected` calls for, such as "an array", if the value has a different type.
+    ///
+    /// Returns `None` if the type is right. Only lists, objects, formatted strings and blob digests are checked here.
     fn missed_shape(&self, expected: &Type) -> Option<&'static str> {
         match expected {
             Type::List(..) if !self.value.is_array() => Some("an array"),
@@ -143,7 +150,8 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Adds a fault about a value of the wrong JSON type, with an example of a right one.
+    /// Adds a fault that says that the value has the wrong JSON type, and suggests a valid example. `shape` names the
+    /// right type, such as "an array". Always returns `None`.
     fn reject_shape<T>(&self, shape: &str, expected: &Type, faults: &mut Faults) -> Option<T> {
         let example = match expected {
             // The value may only lack its quotes, as a number among a command's arguments does.
@@ -162,7 +170,8 @@ impl<'a> Node<'a> {
         self.pointer.rsplit('/').find(|token| !is_index(token)).unwrap_or_default()
     }
 
-    /// The node under `key`, which is truncated and escaped (RFC 6901) for the pointer.
+    /// Returns the `Node` that validates `value`, the member `key` of this object or array. In the child's JSON
+    /// pointer, `key` is truncated and escaped (RFC 6901).
     fn child<'c>(&self, key: &str, value: &'c Value) -> Node<'c> {
         let pointer = format!("{}/{}", self.pointer, excerpt(key).replace('~', "~0").replace('/', "~1"));
         Node { pointer, value, unit: self.unit, example: &Value::Null, keeps_null: self.keeps_null }
@@ -403,13 +412,21 @@ impl<'a> Node<'a> {
         if given_count != 1 {
             let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
             let detail = format!("expected exactly one of the fields {}, got {given_count}", names.join(", "));
-            return self.reject(FailureCode::WrongType, detail, "use one field per object", faults);
+            return self.reject(
+                FailureCode::WrongType,
+                detail,
+                "set exactly one of these fields in each object",
+                faults,
+            );
         }
         // The result is empty if the one given field was unknown, for which `object` has added a fault.
         valid.filter(|valid| valid.as_object().is_some_and(|map| !map.is_empty()))
     }
 
-    /// Picks the alternative to validate against: by tag for objects, by JSON type otherwise.
+    /// Picks which of the alternative `types` the value is validated against.
+    ///
+    /// An object is matched by its *tag*, the field that names its alternative. Any other value is matched by its JSON
+    /// type. Adds a fault and returns `None` if a required tag is missing or the tag is unknown.
     fn select<'t>(&self, types: &'t [Type], faults: &mut Faults) -> Option<&'t Type> {
         // An object's tag is its first field, if that allows only a single value.
         let tags = types.iter().filter_map(|alternative| match alternative {
@@ -444,7 +461,10 @@ impl<'a> Node<'a> {
         found.or(types.first())
     }
 
-    /// Of the objects whose tag has a default, returns the first that has the most of the given fields.
+    /// Infers which alternative an object is meant to be when it omits its *tag*, the field that names the alternative.
+    ///
+    /// Only alternatives whose tag has a default qualify. The one that knows the most of the object's fields is
+    /// returned, and the first wins a tie.
     fn implied<'t>(&self, types: &'t [Type]) -> Option<&'t Type> {
         let matches = types.iter().filter_map(|alternative| match alternative {
             Type::Object(fields) if matches!(fields.first()?.presence, Presence::Default(_)) => {

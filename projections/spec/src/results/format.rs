@@ -8,7 +8,8 @@ use alloc::string::{String, ToString};
 pub struct Estimate {
     pub value: String,
     pub error: String,
-    /// ` million` or larger; empty for small numbers.
+    /// The word that scales both numbers, with a leading space: ` million`, ` billion` or ` trillion`. Empty for small
+    /// numbers.
     pub unit: &'static str,
 }
 
@@ -116,7 +117,8 @@ fn places(value: f64, digits: i32) -> usize {
     (digits - 1 - exponent(value, digits)).clamp(0, 15) as usize
 }
 
-/// Formats a number with thousands separators and this many decimals. One that rounds to zero has no sign.
+/// Formats a number with thousands separators and `places` decimals. A negative number that rounds to zero is shown
+/// without a minus sign.
 fn decimal(value: f64, places: usize) -> String {
     let text = format!("{:.places$}", value.abs());
     let (whole, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));

@@ -22,14 +22,15 @@ use serde_json::Value;
 /// Version of the document format, written to `format`.
 const FORMAT: u64 = 1;
 
-/// Figures with their names, which are the headings of columns.
+/// The key figures of a result, as pairs of a name and a value. When jobs are compared in a table, each name becomes a
+/// column heading.
 pub type Numbers = Vec<(String, f64)>;
 
 /// The result document of one kind of job.
 pub trait Document: Serialize + DeserializeOwned {
     /// The kind's name, written to `kind`.
     const KIND: &'static str;
-    /// Whether the kind's accumulator has an estimate of the result while the job is running.
+    /// Whether this kind can estimate its result from the shards that have finished, while the job is still running.
     const HAS_RUNNING_ESTIMATE: bool = false;
 
     /// Describes the fields other than `kind` and `format`. An optional field may be absent or `null`.
@@ -40,13 +41,16 @@ pub trait Document: Serialize + DeserializeOwned {
     /// The spec is passed unparsed, because a list has many jobs, and most kinds do not need it.
     fn summary(&self, spec_json: &[u8]) -> Summary;
 
-    /// Returns the figures by which the jobs of a sweep are compared, starting with the headline figure.
+    /// Returns the key figures of the result, most important first. Users compare the jobs of a parameter sweep by
+    /// these figures.
     fn numbers(&self, _spec_json: &[u8]) -> Numbers {
         Vec::new()
     }
 
-    /// Returns the rest of the report; the caller sets its `summary`. `spec` and `metadata` are the job's, as returned
-    /// by the REST API; details that depend on them are omitted if they cannot be read.
+    /// Returns the result prepared for display. The report's `summary` is left empty, because the caller sets it.
+    ///
+    /// `spec` and `metadata` are the job's, as returned by the REST API. Details that depend on them are omitted if
+    /// they cannot be read.
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report;
 
     /// Serializes the document as canonical JSON, starting with `kind` and `format`.

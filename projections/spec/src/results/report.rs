@@ -49,7 +49,7 @@ impl Summary {
         Summary { number, error, unit, value: super::Float(value).finite(), standard_error }
     }
 
-    /// Formats the summary for a place without a caption, so that it says by itself what its ± is.
+    /// Formats the summary, and appends `(SE)` if it has a standard error. Use this where no caption explains the ±.
     pub fn labelled(&self) -> String {
         if self.error.is_some() { format!("{self} (SE)") } else { format!("{self}") }
     }
@@ -76,7 +76,8 @@ pub struct Report {
     pub sections: Vec<Section>,
     pub warnings: Vec<String>,
     pub files: Vec<OutputFile>,
-    /// The input that the only output file is named after, as `holiday.mp4` is after `holiday.mov`.
+    /// If the result has a single output file, the input file that it is named after. For example, the output
+    /// `holiday.mp4` takes its name from the input `holiday.mov`.
     pub named_after: Option<Digest>,
     pub follow_up: Option<FollowUp>,
     /// What to change in the spec to get a plot, for results that have none.
@@ -89,7 +90,8 @@ impl Report {
         self.statistics.push((label.into(), value.into()));
     }
 
-    /// Appends a line that says what the ± in this report's numbers is, beyond being one standard error.
+    /// Appends an "Uncertainty" statistic that reads "± is one standard error", followed by `qualification`, which says
+    /// where the error comes from or how it was estimated.
     pub fn explain_errors(&mut self, qualification: &str) {
         self.statistic("Uncertainty", format!("± is one standard error {qualification}"));
     }
@@ -99,7 +101,7 @@ impl Report {
         self.sections.push(Section { title, content });
     }
 
-    /// Lists an output file and returns its entry.
+    /// Adds an output file to the result's list of files, and returns the new entry of that list.
     pub fn file(
         &mut self,
         name: impl Into<String>,
@@ -178,7 +180,8 @@ pub struct Series {
 pub struct Heatmaps {
     pub array: OutputFile,
     pub raster: Raster,
-    /// A label for each of the leading slices; the others are not drawn.
+    /// A label for each slice that is drawn, starting with the array's first slice. Slices without a label are not
+    /// drawn.
     pub labels: Vec<String>,
     /// Whether NaN marks masked points, as opposed to being a numerical problem worth a warning.
     pub is_masked: bool,
@@ -193,7 +196,7 @@ impl Heatmaps {
 #[derive(Clone, Debug)]
 pub struct TimeSeries {
     pub array: OutputFile,
-    /// A label for each of the leading columns; the others are not drawn.
+    /// A label for each column that is drawn, starting with the first column. Columns without a label are not drawn.
     pub labels: Vec<&'static str>,
     pub notes: Vec<String>,
 }
@@ -230,10 +233,10 @@ pub struct OutputFile {
     pub file: File,
 }
 
-/// A job of the same kind that would produce something this result lacks.
+/// A suggested next job of the same kind, which would produce something that this result lacks.
 #[derive(Clone, Debug)]
 pub struct FollowUp {
-    /// What is lacking, as a sentence.
+    /// A sentence that tells the user what the current result lacks.
     pub reason: &'static str,
     /// Link text, in the imperative.
     pub action: &'static str,

@@ -9,30 +9,30 @@ use super::Chunk;
 
 /// The place of an item in a map. The end of the map is item 0 of the chunk after the last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ShardPosition {
+pub(super) struct Position {
     pub chunk: usize,
     pub item: usize,
 }
 
-impl ShardPosition {
-    pub fn start_of(chunk: usize) -> ShardPosition {
-        ShardPosition { chunk, item: 0 }
+impl Position {
+    pub fn start_of(chunk: usize) -> Position {
+        Position { chunk, item: 0 }
     }
 }
 
 /// The items from `start` up to, but not including, `end`.
 pub(super) struct Range<'a, K, V, S> {
     pub chunks: &'a [Chunk<K, V, S>],
-    pub start: ShardPosition,
-    pub end: ShardPosition,
+    pub start: Position,
+    pub end: Position,
 }
 
 impl<'a, K, V, S> Range<'a, K, V, S> {
     pub fn all(chunks: &'a [Chunk<K, V, S>]) -> Self {
-        Range { chunks, start: ShardPosition::start_of(0), end: ShardPosition::start_of(chunks.len()) }
+        Range { chunks, start: Position::start_of(0), end: Position::start_of(chunks.len()) }
     }
 
-    fn get(&self, position: ShardPosition) -> (&'a K, &'a V) {
+    fn get(&self, position: Position) -> (&'a K, &'a V) {
         let items = &self.chunks[position.chunk].items;
         (&items.keys[position.item], &items.values[position.item])
     }

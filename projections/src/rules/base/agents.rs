@@ -20,12 +20,13 @@ use forge_event::{
     EventIndex, JobId, LostReason, NodeId, PostReason, Timestamp,
 };
 
-/// How long an ephemeral agent may stay offline.
+/// How long an ephemeral agent, which cannot return after a restart, may stay offline before it is removed from the
+/// state.
 const EPHEMERAL_ABSENCE_MAX: DurationMs = DurationMs(600_000);
-/// How long an agent that enrolled with a reusable token may stay offline.
+/// How long an agent that enrolled with a reusable token may stay offline before it is removed from the state.
 const FLEET_ABSENCE_MAX: DurationMs = DurationMs(3 * 86_400_000);
-/// How long an agent may stay offline if no shorter limit applies, or if it is drained, restricted, quarantined or
-/// removed.
+/// How long an agent may stay offline before it is removed from the state, if no shorter limit applies. This limit
+/// always applies to an agent that is drained, restricted to verified work, quarantined or removed as dishonest.
 const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
 /// Maximum number of agents, and separately of tokens, that one batch removes from the state.
 const FORGOTTEN_MAX: usize = 1024;
@@ -43,20 +44,21 @@ pub fn enrolled(world: &mut World, e: &AgentEnrolled) {
     restart_absence(world, id);
 }
 
-/// Passes the start of a session, a shutdown or a change of an operator's drain on to the other subsystems.
+/// Updates the scheduler, and the countdown for removing offline agents, after an agent has connected, begun to shut
+/// down, or been drained or undrained.
 pub fn availability_changed(world: &mut World, id: AgentId) {
     let is_draining = world.agents[id].session.is_some_and(|session| session.draining);
     world.scheduler.fleet_mut().set_draining(id, is_draining);
     restart_absence(world, id);
 }
 
-/// Checks that an agent can retire now.
+/// Checks that an agent's provider may take it out of service permanently (retire it) now.
 pub fn admit_retirement(world: &World, id: AgentId) -> Admitted {
     let agent = world.agents.get(id).ok_or_else(|| Rejection::not_found(id))?;
     let reason = if agent.anchor {
-        "it is an anchor, which an operator has to remove instead"
+        "it is an anchor (an agent trusted to settle disputes), which an operator has to remove instead"
     } else if world.aggregation.chains()[id].accepted().next().is_some() {
-        // The agent could never sign these, and would lose their pay.
+        // A retired agent cannot connect again, so it could never sign these results, and would lose its pay for them.
         "it has results that it has not signed yet; drain or stop it first"
     } else {
         return Ok(());
@@ -64,8 +66,8 @@ pub fn admit_retirement(world: &World, id: AgentId) -> Admitted {
     Err(Rejection::invalid_transition("retire the agent", reason))
 }
 
-/// Ends the session of an agent that has retired. In every other respect it is just offline, so that retiring is no way
-/// out of a check, a quarantine or a verdict.
+/// Ends the session of an agent that its provider has taken out of service. In every other respect the agent is treated
+/// as offline, so that a provider cannot escape a spot check, a quarantine or a penalty by retiring it.
 pub fn retired(world: &mut World, id: AgentId) {
     if world.agents[id].session.is_some() {
         disconnect(world, id, Grace::None);
@@ -110,7 +112,8 @@ pub fn disconnect_all(world: &mut World, node: NodeId) {
     }
 }
 
-/// Restarts the countdown after which an offline agent is forgotten, or cancels it if the agent has to be kept.
+/// Restarts the countdown after which an offline agent is removed from the state, or cancels the countdown if the agent
+/// has to be kept.
 pub fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
@@ -144,7 +147,8 @@ pub fn restart_absence(world: &mut World, id: AgentId) {
     world.agents.absences_mut().set(id, Some(kept));
 }
 
-/// Starts the clock for the offline agents that were kept for a job which has just finished.
+/// Starts the countdown to removal for the offline agents that were kept in the state only because `job`, which has
+/// just finished, could refer to them.
 pub fn job_finished(world: &mut World, job: JobId) {
     for id in world.agents.absences().kept_for(job) {
         restart_absence(world, id);
@@ -159,8 +163,8 @@ pub fn next_expiry(world: &World) -> Option<Timestamp> {
     agent.into_iter().chain(token).min()
 }
 
-/// Forgets a bounded number of tokens that no longer work and agents that are long gone. Any others stay due, so they
-/// wake the leader for another batch.
+/// Removes from the state the enrolment tokens that no longer work, and the agents that have been offline for too long.
+/// The number per batch is limited. Any others stay due, which makes the leader start another batch.
 pub fn forget_expired(d: &mut Decider<'_>) {
     for _ in 0..FORGOTTEN_MAX {
         // An enrolment is a token. The confirmed date ignores a forward jump of the clock until the jump is confirmed.

@@ -23,10 +23,10 @@ impl World {
             && !self.verification.trust().is_removed(agent)
     }
 
-    /// Returns the `shard.assigned` event of a lease under which an agent may upload. An interrupted task may still
-    /// upload its logs after its lease has ended.
+    /// Checks whether an agent may upload blobs under a lease, and if so returns the lease's `shard.assigned` event,
+    /// under which the uploads are recorded. Returns `None` if the agent may not upload.
     ///
-    /// Returns `None` if the agent may not upload under this lease.
+    /// A task that the hub has interrupted may still upload its logs for a while after its lease has ended.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
         let assigned = if let Some(grant) = self.scheduler.leases().find(agent, lease)
             && self.jobs.unfinished(lease.job).is_some()
@@ -74,7 +74,7 @@ impl World {
     }
 }
 
-/// Makes a job hold more of its project's blobs, which protects them from deletion.
+/// Adds references from a job to some of its project's blobs, which protects those blobs from deletion.
 pub fn reference_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
     let project = world.jobs[job].project();
     for digest in digests {
@@ -84,7 +84,8 @@ pub fn reference_inputs(world: &mut World, job: JobId, digests: &[Digest]) {
     move_added_to_disk(world, job);
 }
 
-/// Notes a blob that a job is about to hold, if it is for an addition.
+/// If the job is open and already accepts added tasks, marks `digest` as a blob that belongs to added tasks, so that
+/// its record can later be moved from the state to disk. Call it before the job references the blob.
 fn note_if_added(world: &mut World, id: JobId, digest: Digest) {
     let job = &world.jobs[id];
     if job.require_room_for_tasks().is_ok() {
@@ -142,7 +143,7 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
     };
     let inline = inline.filter(|inline| inline.len() <= INLINE_BYTES_MAX).ok_or_else(too_large)?;
     ensure(inline.len() as u64 == bytes && Digest::of(inline) == *digest, || {
-        Rejection::internal("the result does not match its digest")
+        Rejection::internal("the result does not match its digest or its stated length")
     })
 }
 

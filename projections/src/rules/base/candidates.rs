@@ -11,28 +11,34 @@ use forge_event::{AgentId, DurationMs, JobId, ProviderId, ShardIndex, Timestamp}
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);
 
-/// What keeps a shard from one agent.
+/// A reason for not giving a shard to an agent, although the agent meets the shard's requirements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Objection {
     /// The agent is building the job's software.
     Building,
-    /// Another agent's outcome would say more about a task that has gone wrong.
+    /// The task has been tried before, and another agent is better placed to show whether the task or a machine was at
+    /// fault.
     Failures,
-    /// Tasks keep failing on this agent. `is_compared` says that they do better on another.
+    /// Tasks keep failing on this agent, so it gets no more until `until`. `is_compared` means that the same tasks do
+    /// better on another machine.
     Failing { agent: AgentId, until: Timestamp, is_compared: bool },
-    /// The task needs a verifier, and this agent's would not count.
+    /// The task's result has to be confirmed, and this agent's result would not count, for example because it belongs
+    /// to the same provider.
     NotIndependent,
-    /// A verified task's result could not be compared within the agent's class of CPU or model of GPU.
+    /// The task is verified, and has to run on another CPU class or GPU model than this agent's, so that its results
+    /// can be compared.
     OtherClass,
-    /// Too many of the agent's reports in the job await a verdict.
+    /// Too many of the outcomes that the agent has reported in this job are still waiting to be checked.
     Unsettled,
-    /// The agent lacks the software builds that the job is pinned to, or may be pinned to.
+    /// The agent lacks the exact software builds that all of the job's shards have to use, or has builds that the job
+    /// should not be tied to.
     OtherBuilds,
-    /// The task would probably outlast the agent.
+    /// The agent will probably shut down before the task has finished.
     LeavesTooSoon,
-    /// The agent has just failed the shard.
+    /// The agent has just failed the shard, and is avoided until this time.
     AvoidedUntil(Timestamp),
-    /// The shard is suspected of crashing agents, and this agent's crash would not count as evidence.
+    /// The shard is suspected of crashing agents, and a crash of this agent would prove nothing, because it belongs to
+    /// the same provider as the agents that have crashed.
     CrashWouldNotCount,
     /// The agent seems to be stalling the shard, and another could run it.
     Stalling,
@@ -71,9 +77,11 @@ pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, 
     until.is_none_or(|until| world.at < until).then_some((id, until))
 }
 
-/// Returns the provider of `agents` if they all have the same one, although another provider could run the shard too.
+/// Checks whether failures on `agents` still need confirmation from another provider. Returns their provider if they
+/// all belong to the same one, and an agent of another provider could run the shard. Returns `None` otherwise.
 ///
-/// These agents' reports are then not enough, because they could collude to fail other people's jobs.
+/// Reports from a single provider are not enough in that case, because its agents could collude to fail other people's
+/// jobs.
 pub fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[AgentId]) -> Option<ProviderId> {
     let provider = world.agents[*agents.first()?].provider;
     let has_other_provider = |id: AgentId| world.agents[id].provider != provider;

@@ -18,28 +18,32 @@ use forge_event::{AgentId, DurationMs, Event, EventIndex, JobId, StateRooted, St
 
 /// Maximum number of shards that one batch assigns.
 const ASSIGNED_SHARDS_MAX: u64 = 8192;
-/// Once its decisions take this much space, a batch defers everything that can wait. Facts may take up half a batch,
-/// and the decisions about them cannot wait.
+/// Once the decisions of an event batch take up this many bytes, all decisions that can wait are left for the next
+/// batch. The rest of the batch's space is needed for its facts, which may fill half of it, and for the decisions about
+/// those facts, which cannot wait.
 const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
 /// Some scheduling searches examine only a random sample of the waiting items. This is how soon such a search is
 /// repeated with a new sample, if no other event triggers it.
 const RESAMPLE_AFTER: DurationMs = DurationMs(250);
 
-/// What a leader learns by deciding. The log does not record it, so it is kept outside the state, where `apply` cannot
-/// read it.
+/// What the leader remembers from deciding one event batch in order to know when to start the next. The log does not
+/// record it, so it is kept outside the state, where applying an event cannot read it.
 #[derive(Clone, Debug, Default)]
 pub struct Agenda {
-    /// Whether the last batch has left no decisions for the next. A new leader cannot assume so.
+    /// Whether the last batch made all decisions that were due. It starts as `false`, because a new leader cannot know
+    /// that.
     pub(in crate::rules) is_caught_up: bool,
     /// When a scheduling search of the last batch should be repeated.
     pub(in crate::rules) wait_ends_at: Option<Timestamp>,
-    /// While the rules are deciding, the last event before they turned to a job, and that job.
+    /// The job that the decision rules are working on, to be blamed if they panic, and the last event before they
+    /// turned to that job.
     current_job: Option<(EventIndex, JobId)>,
 }
 
 impl Agenda {
-    /// Returns the job that the rules worked on last in this batch, whether to apply or to decide. After a panic in the
-    /// rules, nothing else may read `world`.
+    /// Returns the job that the rules worked on last in this batch, while applying an event or making a decision. It is
+    /// the job that is blamed for a panic in the rules. After such a panic, `world` may be inconsistent, and only this
+    /// function may read it.
     pub fn current_job(&self, world: &World) -> Option<JobId> {
         let candidates = world.batch.current_job.into_iter().chain(self.current_job);
         candidates.max_by_key(|(index, _)| *index).map(|(_, job)| job)
@@ -65,9 +69,9 @@ pub struct Decider<'a> {
     pub assignable: u64,
     /// Agents that are kept free for shards that are first in line but do not fit yet.
     pub(crate) withheld: WithheldAgents,
-    /// The number of the batch's forfeits that have been carried out.
+    /// How many of the agents that lose their held earnings in this batch have been handled so far.
     pub forfeit_count: usize,
-    /// The number of the batch's requests to review an escrow that have been taken up.
+    /// How many of this batch's requests to adjust a job's reserved credits have been handled so far.
     pub escrow_review_count: usize,
     agenda: &'a mut Agenda,
     /// Set only while a past batch is decided again, to explain one of its assignments.
@@ -102,7 +106,8 @@ impl<'a> Decider<'a> {
         }
     }
 
-    /// Returns the batch's decisions, and puts what is left to do on the agenda.
+    /// Ends the batch and returns its decisions. It also records in the `Agenda` when the leader should start the next
+    /// batch.
     pub(in crate::rules) fn finish(self) -> Vec<Event> {
         // Check that the batch has left nothing undecided that cannot wait for the next one.
         self.world.assert_settled();
@@ -140,14 +145,16 @@ impl<'a> Decider<'a> {
         self.agenda.current_job = Some((self.world.batch.index, job));
     }
 
-    /// Runs a step that can wait, unless it is suspended because of a bug.
+    /// Runs `run`, a group of decisions that can be postponed, unless that `step` is being skipped for a while because
+    /// it has panicked.
     pub(in crate::rules) fn step(&mut self, step: Step, run: impl FnOnce(&mut Self)) {
         if self.world.cluster.suspended_steps(self.world.at).all(|suspended| suspended != step) {
             run(self);
         }
     }
 
-    /// Returns whether work that can wait has to be left for the next batch, and if so makes sure that there is one.
+    /// Returns whether this batch has so many decisions that those which can wait must be left for the next batch. If
+    /// so, it also requests that next batch.
     pub fn is_full(&mut self) -> bool {
         self.defer_if(self.bytes >= DECISION_BYTES_MAX)
     }
@@ -158,15 +165,17 @@ impl<'a> Decider<'a> {
         has_backlog
     }
 
-    /// Asks for another batch at the end of a wait.
+    /// Asks the leader to start another event batch no later than `at`, when something that a rule is waiting for
+    /// becomes due.
     pub fn wake_at(&self, at: Timestamp) {
         self.wait_ends_at.update(|earlier| Some(earlier.map_or(at, |earlier| earlier.min(at))));
     }
 
-    /// Returns the items that a search of limited size should examine in this batch. If some are left out, it asks for
-    /// a later batch, which draws again.
+    /// Returns the items that a search should examine in this batch, when examining all of them could take too long. If
+    /// some items are left out, a later batch is requested, which draws a new sample.
     ///
-    /// `draw` takes a [sample](crate::collections::CowMap::sample) with the given size and random numbers.
+    /// `draw` returns a [sample](crate::collections::CowMap::sample) of the given size, using the given random numbers,
+    /// and whether it has left any items out.
     pub fn sample<T>(&self, seen_max: usize, draw: impl FnOnce(usize, Random) -> (Vec<T>, bool)) -> Vec<T> {
         let (sample, is_partial) = draw(self.world.scheduler.search_limit(seen_max), Random(self.world.batch.seed()));
         if is_partial {
@@ -175,14 +184,16 @@ impl<'a> Decider<'a> {
         sample
     }
 
-    /// Tells the inquiry, if there is one, which rule lets a job have the next assignment.
+    /// Records which scheduling rule gives a job the next assignment. This has an effect only while a past batch is
+    /// replayed to explain an assignment.
     pub fn note_turn(&self, turn: Turn) {
         if let Some(inquiry) = self.inquiry {
             inquiry.borrow_mut().turn = Some(turn);
         }
     }
 
-    /// Tells the inquiry how an agent has been chosen. `describe` is called only if that is of interest.
+    /// Records how an agent has been chosen for a shard. `describe` is called only while a past batch is replayed to
+    /// explain an assignment, and this choice could be the one in question.
     pub fn note_placement(&self, describe: impl FnOnce() -> Placement) {
         if let Some(inquiry) = self.inquiry
             && inquiry.borrow().is_near(&self.world)
@@ -192,7 +203,8 @@ impl<'a> Decider<'a> {
         }
     }
 
-    /// Tells the inquiry, if there is one, that the next event assigns shards of a job to an agent.
+    /// Records that the next event assigns shards of `job` to `agent`. This has an effect only while a past batch is
+    /// replayed to explain an assignment.
     pub fn note_assignment(&self, job: JobId, agent: AgentId) {
         if let Some(inquiry) = self.inquiry {
             let is_backfill = matches!(self.withheld.get(&agent), Some(Withheld::Until(_)));

@@ -19,8 +19,8 @@ pub enum CreditWait {
     Ended,
 }
 
-/// Returns whether a job that cannot be funded waits instead of failing: because its client has allowed that, or
-/// because it would fit into the quota that stops it, were it not for its project's other jobs.
+/// Returns whether a job whose credits or memory cannot be reserved, for the reason `failure`, should wait instead of
+/// failing. It waits if its client has allowed that, or if it is over a quota only because of its project's other jobs.
 pub fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
     match *failure {
         Failure::NoPrice(_) => false,
@@ -38,7 +38,8 @@ pub fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
     }
 }
 
-/// Checks that the accumulator of a job's current stage fits into its project's quota.
+/// Checks that the memory for aggregating the results of a job's current stage (its accumulator) fits into the
+/// project's quota.
 ///
 /// A running job may exceed the quota as long as the *other* jobs are within it, since jobs could otherwise deadlock
 /// waiting for one another. All jobs together stay below twice the quota.

@@ -12,30 +12,33 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{AgentId, EventIndex, JobId};
 
-/// An agent is chosen at most this many events before its assignment. The events in between reserve credits.
+/// The scheduler chooses an agent at most this many events before the `shard.assigned` event that records the choice.
+/// The events in between reserve credits.
 const EVENTS_AHEAD_MAX: u64 = 8;
 
-/// Which rule has let a job be served.
+/// The scheduling rule through which a job got an assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
-    /// A pass over the queue has reached the job.
+    /// The job was reached in the ordinary order of the queue.
     Queue,
-    /// The same, in the pass for the people who are below their fair share.
+    /// The job was reached in an earlier pass over the queue, which serves only users who are below their fair share.
     BelowShare,
     /// Other tasks were preempted for the job.
     RoomWasMade,
-    /// The job has just freed the CPUs, and its Python workers are still there.
+    /// The job kept CPUs that it had just freed, because its Python worker processes were still running there.
     WarmWorkers,
 }
 
-/// Why the scheduler took another agent than the one with the lowest cost.
+/// Why the scheduler chose a different agent than the one with the lowest cost (expected time to a result).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Preference {
-    /// The cheapest would have shut down before the task's time limit.
+    /// The agent with the lowest cost would have shut down before the task's time limit.
     StaysLonger,
-    /// The result would have needed confirmation, unless it came from an anchor.
+    /// The chosen agent is an anchor, which the operator trusts. Any other agent's result would have needed
+    /// confirmation.
     Anchor,
-    /// The agent had built the task's software, or the task was moving to it. Nobody else was considered.
+    /// The chosen agent had already built the task's software, or the task was being moved to it. No other agent was
+    /// considered.
     Prepared,
 }
 
@@ -54,15 +57,18 @@ pub struct Placement {
 pub struct Findings {
     /// The state just before the assignment.
     pub world: World,
-    /// `None` if the assignment did not come from the queue.
+    /// The scheduling rule through which the job got the assignment, or `None` if the assignment did not come from the
+    /// queue.
     pub turn: Option<Turn>,
-    /// `None` for a spot check, and for an attempt that was given back to its agent.
+    /// How the agent was chosen. `None` for a spot check, and for an attempt that was given back to the agent that was
+    /// running it.
     pub placement: Option<Placement>,
     /// Whether the agent was being kept free for a larger shard.
     pub is_backfill: bool,
 }
 
-/// Collects what leads up to one assignment.
+/// Collects the scheduler's reasons for one assignment, while the assignment's event batch is decided again in order to
+/// explain it.
 pub struct Inquiry {
     /// The `shard.assigned` event in question.
     index: EventIndex,
@@ -77,12 +83,14 @@ impl Inquiry {
         Inquiry { index, turn: None, placements: Vec::new(), findings: None }
     }
 
-    /// Returns whether an agent that is chosen now could be the one in question.
+    /// Returns whether the assignment that is being explained is at most a few events ahead, so that an agent which the
+    /// scheduler chooses now could be its agent.
     pub(super) fn is_near(&self, world: &World) -> bool {
         (1..=EVENTS_AHEAD_MAX).contains(&self.index.0.saturating_sub(world.batch.index.0))
     }
 
-    /// Takes note that the next event assigns shards of a job to an agent.
+    /// Records that the next event assigns shards of a job to an agent. If that event is the assignment that is being
+    /// explained, the reasons collected so far become the `findings`. Otherwise they are discarded.
     pub(super) fn conclude(&mut self, world: &World, (job, agent): (JobId, AgentId), is_backfill: bool) {
         let turn = self.turn.take();
         let placements = core::mem::take(&mut self.placements);

@@ -40,7 +40,8 @@ pub fn startable_shards(world: &World, project: ProjectId) -> u64 {
     max.saturating_sub(world.jobs.load(project).started_count)
 }
 
-/// Extends a job's evidence chain with the current event.
+/// Hashes the current event into the job's `evidence`, a running digest of the events that have accepted or taken back
+/// its results.
 pub fn add_evidence(world: &mut World, id: JobId) {
     let evidence = world.batch.digest_after(&world.jobs[id].evidence);
     world.jobs.set_evidence(id, evidence);

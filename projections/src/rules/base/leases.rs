@@ -15,7 +15,8 @@ use forge_event::{
     ShardAssigned,
 };
 
-/// Maximum number of eligible agents per class among which those to withhold for a shard are chosen.
+/// When the scheduler picks agents to keep free for a shard that does not fit yet, it examines at most this many
+/// eligible agents of each class (agents with the same capabilities).
 const WITHHELD_SEEN_MAX: usize = 256;
 
 /// Leases that are about to be granted to one agent.
@@ -68,8 +69,9 @@ pub fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Rol
     world.scheduler.terms(&world.jobs, (job, shards), agent, role, overruns.unwrap_or(0))
 }
 
-/// Returns how many shards may go to an agent without delaying those for which it may be being kept free. The agent
-/// may have room for fewer.
+/// Returns how many shards with this demand may go to an agent without delaying a larger shard for which the agent is
+/// being kept free. It is `u32::MAX` if there is no such limit. The agent's free capacity is not considered, and may
+/// allow fewer.
 ///
 /// `run_time_max` is how long the shards may run, if they have a time limit.
 pub fn usable_count(d: &Decider<'_>, id: AgentId, demand: &Demand, run_time_max: Option<DurationMs>) -> u32 {
@@ -105,7 +107,8 @@ pub fn agents_to_withhold(
     scheduler.withhold((demand, count), blocked, seen_max, is_available)
 }
 
-/// Returns the event that withdrew the consent to leases that are about to end, if one did.
+/// If the leases in `end` are ending because the agent may no longer run the job's tasks, returns the event that
+/// withdrew that permission.
 pub fn withdrawal(world: &World, end: LeaseEnd<'_>) -> Option<EventIndex> {
     let first = LeaseId { job: end.job, shard: end.shards.0[0].first, attempt: end.attempt };
     world.scheduler.leases().find(end.agent, first)?.withdrawn

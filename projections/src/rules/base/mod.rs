@@ -1,5 +1,5 @@
-//! What both execution models need, such as failing a job, finding the agents that could run a shard, and paying for a
-//! result. Nothing here calls a model or the life cycle.
+//! Rules that built-in kinds and jobs of tasks both need, such as failing a job, finding the agents that could run a
+//! shard, and paying for a result. Nothing here calls the rules in `builtin`, `tasks` or `lifecycle`.
 
 pub mod access;
 pub mod agents;

@@ -21,10 +21,11 @@ use forge_event::{
     JobId, PaidResults, PostReason, Rate, TransferId, VerificationSetting,
 };
 
-/// Maximum number of agents whose expired holdback one batch releases.
+/// Maximum number of agents whose held earnings one event batch makes payable.
 const EXPIRED_AGENTS_MAX: usize = 1024;
 
-/// Returns how the earnings that an agent makes now are held.
+/// Returns the terms for an agent's new earnings: for how many days they are held back, and whether they are frozen
+/// because the agent is quarantined.
 pub fn holding_terms(world: &World, agent: AgentId) -> HoldingTerms {
     HoldingTerms {
         days: world.verification.setting(VerificationSetting::HoldingDays),
@@ -32,7 +33,8 @@ pub fn holding_terms(world: &World, agent: AgentId) -> HoldingTerms {
     }
 }
 
-/// Moves the pay for `count` results that an agent has just signed into its holdback.
+/// Adds the pay for `count` results that an agent has just signed to its held earnings, which become payable after the
+/// holding period.
 ///
 /// `accrual` is the `credit.accrued` transfer that paid for those results.
 pub fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: u64) {
@@ -46,10 +48,10 @@ pub fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, count: 
     }
 }
 
-/// Pays for the results accepted in this batch, for one job or for all, with one event per job, provider, purpose and
-/// rate.
+/// Pays for the results accepted in this batch: those of `only_job`, or those of all jobs if it is `None`. One event
+/// covers all results with the same job, provider, purpose and rate.
 ///
-/// Hardly any two tasks cost the same, so they share an event at their mean rate.
+/// Hardly any two tasks cost the same, so tasks are grouped regardless of their rate, and are paid at their mean rate.
 pub fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
     // Each group has its results, the agents that were first paid for the same work, and the total charge for tasks.
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
@@ -101,7 +103,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
     }
 }
 
-/// Returns what is left of a job's escrow to its project.
+/// Returns the unspent credits that are reserved for a job to its project.
 pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     // A job that was never funded has no escrow.
     let Some(funding) = d.world.jobs[job].funding else { return };
@@ -115,7 +117,7 @@ pub fn release_escrow(d: &mut Decider<'_>, job: JobId) {
     d.emit(CreditReleased { job, project: d.world.jobs[job].project(), of: funding.transfer, amount });
 }
 
-/// Takes the holdback of agents that lost a verdict in this batch.
+/// Confiscates the held earnings of the agents that were found to be dishonest in this event batch.
 pub fn forfeit_holdback(d: &mut Decider<'_>) {
     // This step runs twice in a batch, and cannot take agents off the list. `forfeit_count` marks how far it has got,
     // so that each entry is handled once.

@@ -13,15 +13,18 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Failure, JobId, RequeueReason, Runs, ShardRequeued};
 
-/// Maximum number of runs of recalled shards that one event requeues.
+/// Maximum number of ranges of consecutive shards that one event requeues after their results have been discarded as
+/// possibly wrong.
 const REQUEUED_RUNS_MAX: usize = 1024;
 
-/// Returns whether results can be taken out of a job: it has been admitted, and has neither ended nor been reduced.
+/// Returns whether a job's results can still be discarded and recomputed: the job has been admitted, has not ended, and
+/// has no result document yet.
 pub fn is_recallable(world: &World, id: JobId) -> bool {
     world.jobs.unfinished(id).is_some_and(|job| job.result.is_none() && job.funding.is_some())
 }
 
-/// Notes that shards have to be requeued.
+/// Records that the results of `shards` have been discarded as possibly wrong, so that a later decision requeues those
+/// shards.
 pub fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
     let last_attempt = world.scheduler.work(id).expect("the job is unfinished and admitted").last_attempt;
     world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
@@ -34,7 +37,8 @@ pub fn undo_progress(world: &mut World, id: JobId, shards: &Runs) {
     world.jobs.advance(id, Progress::Unfolded, shards.count());
 }
 
-/// Requeues recalled shards. A job gets the next portion once it has few unassigned runs left.
+/// Requeues the shards whose results were discarded as possibly wrong. This happens in portions, and a job gets its
+/// next portion only once few ranges of its shards are left unassigned, which bounds the size of the queue.
 pub fn requeue_recalled(d: &mut Decider<'_>) {
     for job in d.world.verification.recalls().jobs_with_unqueued_shards().collect::<Vec<_>>() {
         d.working_on(job);
@@ -55,7 +59,7 @@ pub fn requeue_recalled(d: &mut Decider<'_>) {
     }
 }
 
-/// Puts recalled shards back into the queue.
+/// Applies the event that puts shards back into the queue after their results were discarded as possibly wrong.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     world.batch.record_cause(world.verification.recalls_mut().mark_queued(e.job, &e.shards));
     world.scheduler.recall(e.job, &world.jobs[e.job], &e.shards, world.batch.index);

@@ -1,6 +1,7 @@
 //! The two steps in accepting results that are the same for every job.
 //!
-//! Each execution model bills for the results between the two, because it needs their leases for that.
+//! The rules for built-in kinds and for tasks each bill for the results between these two steps, because billing needs
+//! the leases, which the second step ends.
 //!
 //! An agent's *chain* is the hash chain of all results that it has delivered, in which each result has a *position*.
 //! The agent signs the chain to cover all results up to a position. An *anchor* is an agent that the operator trusts.
@@ -14,7 +15,8 @@ use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::world::World;
 use forge_event::{Class, LeaseId, ResultAccepted, TrustLevel, Verify};
 
-/// Records in their agent's chain that results have been accepted, and returns their leases, which are still live.
+/// Marks results as accepted in their agent's list of unsigned results. Returns their leases, which the caller still
+/// has to end with `end_accepted_leases`.
 pub fn mark_accepted<'e>(world: &mut World, e: &'e ResultAccepted, outcome: Outcome) -> LeaseEnd<'e> {
     let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
     // `received` is the event that delivered the results. It is recorded as the cause of this one, for explanations.

@@ -25,8 +25,9 @@ pub const LAST_ATTEMPT: AttemptNumber = AttemptNumber::MAX / 2;
 /// The number of attempts after which a permanent error fails the job, so that a single agent cannot fail it.
 pub const PERMANENT_ATTEMPTS: u16 = 2;
 
-/// The codes for a result that the hub cannot check or store. They are permanent for every kind, but need corroboration
-/// like any other, because an agent chooses the size of its result.
+/// The failure codes for a result that is too large for the hub to check or store. They count as permanent errors for
+/// every kind of job. Like any other permanent error, they have to be confirmed by another provider, because an agent
+/// controls the size of its result.
 const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, FailureCode::BlobQuotaExceeded];
 
 /// What is known about the failure that has just ended an attempt.

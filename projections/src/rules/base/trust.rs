@@ -15,7 +15,7 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     restart_absence(world, agent);
 }
 
-/// Passes the cap on leases that follows from an agent's reputation on to the scheduler.
+/// Tells the scheduler how many leases an agent may hold at its current trust level, and whether it is under suspicion.
 pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
     let reputation = &world.verification.trust()[agent];
     world.scheduler.fleet_mut().set_trust(agent, reputation.lease_limit(), reputation.is_suspect());

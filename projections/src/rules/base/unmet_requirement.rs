@@ -28,13 +28,15 @@ const VOLUMES_LISTED_MAX: usize = 16;
 /// Maximum number of software versions or GPU models that a message lists.
 const ALTERNATIVES_LISTED_MAX: usize = 8;
 
-/// Why a set of agents cannot run a job: the first condition that the closest matches fail.
+/// Why none of a set of agents can run a job. It describes the first unmet condition of the agents that come closest to
+/// qualifying.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnmetRequirement {
     /// A clause that says what is missing.
     pub detail: String,
     pub remedies: Vec<Remedy>,
-    /// The unmet requirement, with what the closest agents have instead. `None` if consent is missing.
+    /// The unmet requirement, with what the agents that come closest have instead. `None` if what is missing is not a
+    /// requirement but a permission, such as that of an agent's owner.
     pub requirement: Option<String>,
 }
 
@@ -94,7 +96,8 @@ fn offered_volumes(world: &World, agents: &[AgentId], needed: &ConsentNeeded) ->
     Vec::from_iter(names.into_iter().take(VOLUMES_LISTED_MAX)).join(", ")
 }
 
-/// Describes the consent that the `closest` agents lack, and how to give it.
+/// Describes the permission that is missing for the job to run on `closest`, the agents that come closest to
+/// qualifying, and how to grant it.
 fn refused(world: &World, refusal: Refusal, needed: &ConsentNeeded, closest: &[AgentId]) -> UnmetRequirement {
     let project = needed.project;
     let name = &needed.project_name;
@@ -147,13 +150,18 @@ fn refused(world: &World, refusal: Refusal, needed: &ConsentNeeded, closest: &[A
             (detail, volumes.into_iter().map(Remedy::ProvideVolume).collect())
         }
         Refusal::Folder => (
-            "the job runs in place, but no agent is yours, or offers your folder in a writable volume".into(),
+            "the job runs in place (directly in your folder), but no agent is yours, or offers your folder in a \
+             writable volume"
+                .into(),
             vec![Remedy::RunInCopy, Remedy::StartOwnAgent],
         ),
         Refusal::Submitter => {
             let provider = closest.first().and_then(|id| world.agents.provider(world.agents[*id].provider));
             let name = provider.map(|provider| provider.name.clone()).unwrap_or_default();
-            let detail = format!("provider `{name}` offers your folder, but may not have your environment");
+            let detail = format!(
+                "provider `{name}` offers your folder, but may not have your environment, because you have not trusted \
+                 that provider with it"
+            );
             (detail, vec![Remedy::TrustProvider(name), Remedy::RunInCopy, Remedy::StartOwnAgent])
         }
         Refusal::Quarantine => (
@@ -161,7 +169,10 @@ fn refused(world: &World, refusal: Refusal, needed: &ConsentNeeded, closest: &[A
             vec![Remedy::ReleaseAgent],
         ),
         Refusal::Outvoted => (
-            format!("every agent that could run the job was outvoted in project `{name}`, and gets only verified work"),
+            format!(
+                "every agent that could run the job was outvoted in project `{name}` (other agents agreed on a \
+                 different result), and gets only verified work"
+            ),
             vec![Remedy::ClearAgent(name.clone(), None)],
         ),
     };
@@ -238,9 +249,10 @@ fn unmet_by_pools(world: &World, demand: &Demand) -> Option<String> {
     clauses.reduce(|all, clause| all + "; " + &clause)
 }
 
-/// Rejects a job that no known agent or pool could run, unless it may wait.
+/// Rejects a job that no known agent or pool could run, unless its client has allowed it to wait (`may_wait`).
 ///
-/// A cluster that knows of no agent's capabilities accepts any job that needs no consent.
+/// If no agent has ever connected, jobs of built-in kinds are accepted anyway. Jobs of tasks are not, because they need
+/// the permission of an agent's owner.
 pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admitted {
     let fleet = world.scheduler.fleet();
     if may_wait || (demand.consent.is_none() && !fleet.any_has_connected()) || could_run(world, demand) {
@@ -262,7 +274,9 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
     })
 }
 
-/// Finds a task whose row asks for more than any known agent has, and that would hold up all later ones.
+/// Returns the failure for a job in which one task asks for more resources than any known agent or pool has, because
+/// that task would hold up all later ones. Returns `None` if there is no such task, or if the client has allowed the
+/// job to wait.
 pub fn too_large_task(world: &World, job: &Job, stage: &Stage) -> Option<Failure> {
     let mut largest_tasks = stage.needs.columns().map(|column| stage.shards.first + column.largest_task());
     let task = largest_tasks.find(|task| !job.submitted.allow_wait && !could_run(world, &stage.demand_of(*task)))?;

@@ -54,11 +54,11 @@ pub fn bill(world: &mut World, e: &ResultAccepted) {
     }
 }
 
-/// Returns whether a job's price includes these answers to spot checks.
+/// Returns whether the job's price covers the spot checks of `shards`, as opposed to the hub paying for them.
 ///
-/// If the client has ordered spot checks, any answer qualifies. Otherwise only the first answer to a required check of
-/// a decisive result does, which is a result that always needs confirmation. Further answers and checks of recalled
-/// shards, which a wrong result made necessary, then do not.
+/// If the client has ordered spot checks, the price covers all of them. Otherwise it covers only the first
+/// recomputation of a result that always needs confirmation. It does not cover further recomputations, or checks of
+/// shards that had to be rerun, because those are needed only when an agent has returned a wrong result.
 fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
     let job = &world.jobs[id];
     let recall = world.verification.recalls().of_job(id);
@@ -71,10 +71,10 @@ fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
     ordered_checks_percent(job.submitted.verify) > 0 || shards.iter().all(is_confirmation)
 }
 
-/// Splits shards into those that a job has yet to pay for, and those that it has paid for once already: recalled
-/// shards, and the prepaid part of a stage that replaces a discarded one.
+/// Splits shards into those that a job has yet to pay for, and those that it has paid for once already. The latter are
+/// shards whose earlier results were discarded, and the already paid part of a stage that replaces a discarded stage.
 ///
-/// Returns `(charged, reruns)`.
+/// Returns `(charged, reruns)`, in that order.
 fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Runs, Runs) {
     let recall = world.verification.recalls().of_job(job);
     // A prepaid stage is charged only for as many shards as its escrow still covers.

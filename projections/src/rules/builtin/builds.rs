@@ -17,7 +17,8 @@ use alloc::vec::Vec;
 use core::cell::LazyCell;
 use forge_event::{AgentId, JobId, ProviderId, ShardAssigned, Timestamp, Verify};
 
-/// Pins a job to the builds of the agent that is getting its first shards. Call it before the leases are granted.
+/// Ties a job to the exact software builds of the agent that is getting its first shards, if the job's results depend
+/// on the build. All other agents then need the same builds. Call it before the leases are granted.
 pub fn pin(world: &mut World, e: &ShardAssigned) {
     if world.jobs[e.job].is_unpinned() {
         let builds = builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
@@ -25,8 +26,11 @@ pub fn pin(world: &mut World, e: &ShardAssigned) {
     }
 }
 
-/// Returns a function that objects to an agent which lacks the builds that a job is pinned to, or may be pinned to.
-/// `wake_at` is told when an objection may lapse.
+/// Returns a function that says whether an agent's software builds keep it from running a job's shards. Once the job is
+/// tied to particular builds, the agent must have those. Before that, the agent's builds must be ones that enough other
+/// agents have to check its results.
+///
+/// `wake_at` is called with each time at which the answer may change.
 pub fn objections(
     world: &World,
     id: JobId,
@@ -51,7 +55,8 @@ fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w Stri
     world.agents[agent].builds_for(&job.submitted.requirements).collect()
 }
 
-/// How well the agents that share a set of builds can check each other's results, best first.
+/// Ranks a set of software builds by how well the agents that have those builds can check each other's results, best
+/// first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum BuildRank {
     SettlesDisputes,
@@ -59,11 +64,14 @@ enum BuildRank {
     OneProvider { lacks_anchor: bool, provider: Option<ProviderId> },
 }
 
-/// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
+/// Returns the sets of software builds to which a job may be tied. All of its shards have to use one set, so that their
+/// results are comparable.
 ///
-/// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
-/// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
-/// `wake_at` is told when an absent agent stops counting.
+/// The best sets are those whose agents could settle a dispute about a result, because they include an anchor (an agent
+/// that the operator trusts) or enough providers. Next come the sets that two providers have. Failing that, the set of
+/// an anchor or of the oldest provider is used, so that a newcomer cannot take over the job.
+///
+/// `wake_at` is called with each time at which an absent agent stops counting.
 fn acceptable_builds<'w>(
     world: &'w World,
     id: JobId,

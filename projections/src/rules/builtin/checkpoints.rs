@@ -30,10 +30,12 @@ pub fn admit(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters) -> 
     let reject = |reason: &str| Rejection::invalid_transition("store the checkpoint", reason);
     let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
     let grant = world.scheduler.leases().find(e.agent, lease).ok_or_else(|| reject("the lease has ended"))?;
-    ensure(grant.role.is_work(), || reject("the attempt is a spot check"))?;
+    ensure(grant.role.is_work(), || reject("the attempt is a spot check, which has to compute the whole shard"))?;
     // Part of a shard is never recomputed, so only an anchor's checkpoint is trusted, unless the job is unverified.
     let is_trusted = world.agents[e.agent].anchor || world.jobs[e.job].submitted.verify == Some(Verify::None);
-    ensure(is_trusted && !world.jobs[e.job].is_critical(), || reject("it could not be verified"))?;
+    ensure(is_trusted && !world.jobs[e.job].is_critical(), || {
+        reject("it could not be verified, because part of a shard is never recomputed")
+    })?;
     // `remaining` is the range of cells that this attempt has to compute.
     let (_, remaining) =
         world.remaining_cells(e.job, e.shard, adapters).ok_or_else(|| reject("the shard cannot be resumed"))?;
@@ -43,7 +45,7 @@ pub fn admit(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters) -> 
     // Each checkpoint has to advance by a fixed fraction of the attempt's cells, which limits their number.
     let cells_min = previous_cells.saturating_add(cells_left.div_ceil(CHECKPOINT_STEPS_MAX));
     ensure((cells_min..cells_left).contains(&e.cells), || {
-        reject("it is too close to the previous one, or not before the end of the shard")
+        reject("it is too close to the previous checkpoint, or not before the end of the shard")
     })?;
     // Each bit stands for a structural check that the checkpoint has failed on arrival.
     ensure(e.checks.bits == 0, || reject("it failed validation"))?;
@@ -89,7 +91,7 @@ pub fn resumed(world: &mut World, e: &ShardResumed, adapters: &dyn Adapters) {
     world.batch.record_cause(checkpoint.received);
 }
 
-/// Forgets the progress of requeued shards that can no longer be trusted.
+/// Discards the checkpoints and partial results of requeued shards, if they can no longer be trusted.
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     // The checkpoints of an attempt that failed or was rejected may be wrong too.
     if !e.reason.leaves_checkpoints() {

@@ -21,12 +21,12 @@ pub fn is_independent_of(world: &World, verifier: AgentId, agent: AgentId) -> bo
     verifier != agent && (world.agents[verifier].anchor || provider_of(world, verifier) != provider_of(world, agent))
 }
 
-/// Returns the provider of an agent, unless the agent has been forgotten.
+/// Returns the provider of an agent, or `None` if the agent has been removed from the state.
 pub fn provider_of(world: &World, agent: AgentId) -> Option<ProviderId> {
     world.agents.get(agent).map(|agent| agent.provider)
 }
 
-/// Returns whether an agent's word counts: it has not been removed or suspended.
+/// Returns whether an agent's results count as evidence, which they do unless the agent has been removed or suspended.
 pub fn is_credible(world: &World, agent: AgentId) -> bool {
     world.verification.trust().get(agent).is_none_or(|reputation| reputation.lease_limit() > 0)
 }
@@ -41,8 +41,8 @@ pub fn demand_of_check(world: &World, id: JobId, shard: ShardIndex) -> Cow<'_, D
     demand
 }
 
-/// Returns the agents that a job can count on for a demand, oldest first. An absent agent is returned with the time at
-/// which the job stops waiting for it.
+/// Returns the agents that meet `demand` and that a job can expect to use, oldest first. An agent that has recently
+/// disconnected or been drained is included, with the time at which the job stops waiting for it.
 pub fn available<'w>(
     world: &'w World,
     job: JobId,
@@ -64,14 +64,16 @@ pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent
         || job.is_decisive(shard) && !world.agents[agent].anchor && has_independent_agent(world, (id, shard), agent)
 }
 
-/// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
+/// Returns the largest amount of a resource that a shard can reserve while its result can still be confirmed by a
+/// second provider.
 ///
 /// `reporter` is the agent on which the shard has run out of the resource, and `resource` picks that resource from an
-/// agent's capacity. The result is the largest capacity that two providers have or, unless the job is critical, that
-/// one anchor has.
+/// agent's capacity. The result is the largest capacity that two providers have. The capacity of one anchor (an agent
+/// that the operator trusts) is enough too, unless the job needs every result confirmed.
 ///
 /// The reporter's provider is not counted until an independent agent has failed the shard too, unless the reporter is
-/// an anchor. Otherwise it could leave too few others to overrule it.
+/// an anchor. Otherwise a provider could report false shortages until too few other agents were large enough to check
+/// its result.
 pub fn confirmable_capacity(
     world: &World,
     (id, shard): (JobId, ShardIndex),

@@ -19,9 +19,10 @@ pub fn shard_needs(world: &World, job: &Job) -> TaskNeeds {
     TaskNeeds { inputs: Inputs::new(typical_input, Vec::new()), ..TaskNeeds::default() }
 }
 
-/// Returns whether a job has to wait while its project's blob quota is used up.
+/// Returns whether a job of a built-in kind has to wait while its project's blob quota is used up.
 ///
-/// The job frees its intermediate files only by ending, so it waits from its submission or not at all.
+/// Only a job that uses blobs and was submitted while the quota was full waits. A job that has started is never
+/// stopped, because it frees its intermediate files only by ending.
 pub fn waits_for_blob_quota(world: &World, id: JobId, adapters: &dyn Adapters) -> bool {
     let job = &world.jobs[id];
     let is_unstarted = job.blob_quota.is_awaited || id == JobId::from_event(world.batch.index);
@@ -39,7 +40,8 @@ pub fn finished(world: &mut World, id: JobId) {
     world.tenants.blobs_mut().finish_job(job.project(), id, outputs, world.at);
 }
 
-/// Records a blob that the hub or an agent has stored for a job. Only a file that the hub has named is an output.
+/// Records a blob that the hub or an agent has stored for a job. The blob counts as one of the job's output files only
+/// if the hub has stored it and given it a name.
 pub fn blob_recorded(world: &mut World, job: JobId, e: &BlobRecorded) {
     // Only an agent's blob has an uploader, so this branch is for the hub's.
     let Some((agent, lease)) = e.uploader else {

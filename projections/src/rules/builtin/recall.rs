@@ -35,8 +35,8 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Digest, JobId, Run, Runs, ShardIndex, ShardSkipped, StagesCompared};
 
-/// Takes an agent's results out of a job, along with those that share an accumulator with them. The next decisions
-/// requeue their shards. Does nothing once the job has a result.
+/// Discards an agent's results in a job, along with other agents' results that were merged into the same running
+/// aggregates. The next decisions requeue those shards. Does nothing once the job has a result document.
 ///
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
@@ -78,7 +78,8 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
     }
 }
 
-/// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
+/// Returns the shards of a stage whose results have been merged into its running aggregate. This has to be
+/// reconstructed for a stage with a single aggregate, which does not record its shards.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
     // Start with the accepted shards, leave out those that are unsigned or already recalled, and add the resumed ones,
     // whose first cells have been folded.
@@ -105,7 +106,8 @@ fn one(shard: ShardIndex) -> Run {
 
 /// Returns the digest of all results of a stage, whichever agents delivered them.
 ///
-/// It may depend on where checkpoints cut a shard, in which case later stages are rerun needlessly.
+/// The digest may depend on where checkpoints have split a shard. A rerun can then change the digest although the
+/// results were right, in which case later stages are rerun needlessly.
 fn digest_of_results(stage: BoundStage<'_>, results: &StageAccumulators) -> Digest {
     let merged = results.merged(|bytes| stage.decode_accumulator(bytes));
     Digest::of(&merged.expect("an adapter decodes the accumulators that it encoded").encode())
@@ -141,8 +143,10 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     }
 }
 
-/// Recalls the orphans among `shards`, whose results have just been signed, so that they run again from their first
-/// cell. Returns the other shards, whose results can be folded.
+/// Takes `shards` whose results have just been signed, and returns those whose results can be used.
+///
+/// The others are *orphans*: they resumed from a checkpoint whose results were discarded while they ran. They are
+/// marked to run again from the beginning.
 pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>) -> Vec<ShardIndex> {
     let orphans: Vec<ShardIndex> =
         shards.extract_if(.., |shard| world.verification.recalls_mut().take_orphan(id, *shard)).collect();
@@ -155,7 +159,8 @@ pub fn restart_orphans(world: &mut World, id: JobId, mut shards: Vec<ShardIndex>
     shards
 }
 
-/// Counts shards as done without a result, and makes sure that their stage will be discarded.
+/// Counts shards as done although they have no result, because they keep failing and their stage may have been planned
+/// from wrong results. Also makes sure that the stage will be discarded and planned again.
 pub fn skipped(world: &mut World, e: &ShardSkipped) {
     let stage = world.jobs[e.job].stage_number_of(e.shards.0[0].first);
     let doubted =
@@ -173,10 +178,11 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
     spot_checks::try_finish_stage(world, e.job);
 }
 
-/// Compares stages that were partly rerun with their earlier results, once their job has nothing else left to do.
+/// Checks whether rerunning some shards of an earlier stage has changed that stage's results, from which later stages
+/// were planned. This happens once the job has nothing else left to do.
 ///
-/// If one has changed, the later stages are discarded. What the job paid for them is refunded or counts towards the new
-/// ones.
+/// If a stage has changed, the later stages are discarded. What the job paid for them is refunded, or counts towards
+/// the stages that replace them.
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
         d.working_on(id);
@@ -202,7 +208,8 @@ pub fn compare_stages(d: &mut Decider<'_>) {
     }
 }
 
-/// Clears a job's doubted stages, and discards the stages after one whose results have changed.
+/// Applies the outcome of comparing a job's partly rerun stages with their earlier results. If a stage's results have
+/// changed, all later stages are discarded.
 pub fn stages_compared(world: &mut World, e: &StagesCompared) {
     world.batch.record_cause(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
     world.verification.recalls_mut().clear_doubts(e.job);

@@ -66,8 +66,8 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
     agent
 }
 
-/// Uses the accepted results of unfinished jobs that an agent has just signed. Answers to spot checks are recorded.
-/// Other results are sampled for spot checks, and folded.
+/// Processes the accepted results of unfinished jobs that an agent has just signed. Results of spot checks are recorded
+/// for comparison. All other results are sampled for spot checks, and merged into their jobs' running aggregates.
 pub fn signed(world: &mut World, agent: AgentId, results: &[UnsignedResult], adapters: &dyn Adapters) {
     let mut work: Vec<(SignedResult, &[u8])> = Vec::new();
     let mut spot_check_answers = Vec::new();
@@ -113,7 +113,8 @@ fn is_unconfirmable(world: &World, result: &SignedResult) -> bool {
         && independence::needs_confirmation(world, (job, shard), result.agent)
 }
 
-/// Folds an agent's signed results, each of which comes with its bytes, and finishes the stages that they complete.
+/// Merges an agent's signed results into their jobs' running aggregates, and finishes the stages that they complete.
+/// `work` has each result with its bytes.
 fn fold_signed(world: &mut World, agent: AgentId, work: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
     // Consecutive identical results are folded in one step.
     for group in work.chunk_by(|(a, a_bytes), (b, b_bytes)| a.lease.job == b.lease.job && a_bytes == b_bytes) {
@@ -133,7 +134,7 @@ fn fold_signed(world: &mut World, agent: AgentId, work: &[(SignedResult, &[u8])]
     }
 }
 
-/// Folds the same result into a job's accumulators once for each of `shards`.
+/// Merges the same `result` into a job's running aggregates once for each of `shards`.
 pub fn fold(
     world: &mut World,
     id: JobId,

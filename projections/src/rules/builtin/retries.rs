@@ -45,7 +45,8 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     }
 }
 
-/// Fails a job because of shards that have reached a limit, unless a wrong plan may be the cause.
+/// Fails a job because some of its shards have used up their attempts. If the shards may be failing because their stage
+/// was planned from wrong results, those results are checked or recomputed first.
 fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>, kind: FailureKind) {
     let ShardRequeued { job, shards, reason, attempt } = e;
     let shard = shards.0[0].first;
@@ -102,10 +103,11 @@ pub fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     is_raised
 }
 
-/// Returns a test of whether an agent seems to be stalling a requeued shard that another agent could run.
+/// Returns a function that says whether an agent seems to be stalling a requeued shard, by running out of time or
+/// repeatedly disconnecting, while another agent could run the shard.
 ///
-/// In a busy cluster, often only the agent that has just lost the shard has room for it, and would get it back for
-/// ever.
+/// Such an agent is avoided. In a busy cluster, often only the agent that has just lost the shard has room for it, and
+/// it would otherwise get the shard back forever.
 pub fn stalling_agents(world: &World, (id, shard): (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
     let fleet = world.scheduler.fleet();
     let failed_attempts = &world.scheduler.history(id, shard).failed_attempts;

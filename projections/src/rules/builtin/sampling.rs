@@ -16,8 +16,9 @@ use forge_event::{LeaseId, TrustLevel};
 /// A result is implausible if its mean is more than this many standard errors from that of other agents.
 const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
-/// Chooses among results of unfinished jobs that one agent has just signed: those that need confirmation, a random
-/// sample of the others, and those that look wrong.
+/// Chooses which of the results that one agent has just signed get a spot check: those that always need confirmation, a
+/// random sample of the others, and those that look statistically implausible. The results must belong to unfinished
+/// jobs.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
     let by_job = Vec::from_iter(by_job.map(|results| (results[0].0.lease.job, results)));
@@ -84,10 +85,11 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     }
 }
 
-/// Returns the first result whose estimate is far from that of another partition, or that repeats the previous one.
+/// Returns the first of an agent's results that looks wrong: its estimate (a mean with its standard error) is far from
+/// that of other agents' results, or it is identical to the result before it.
 ///
-/// `results` are one agent's in one job, and must not be empty. An estimate is a mean with its standard error. Returns
-/// `None` too if no other partition has an estimate to compare with.
+/// `results` are one agent's in one job, and must not be empty. Returns `None` if no result looks wrong, or if there is
+/// no estimate from other agents to compare with.
 fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: &dyn Adapters) -> Option<SignedResult> {
     let (SignedResult { agent, lease: LeaseId { job: id, .. }, .. }, _) = results[0];
     let job = &world.jobs[id];

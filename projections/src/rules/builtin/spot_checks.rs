@@ -24,10 +24,12 @@ use forge_event::{
     ShardVerified, SpotCheckAbandoned, SpotCheckChosen, TrustLevel, VerificationSetting, Verify,
 };
 
-/// While a job has other work, checks of trusted agents become ready at multiples of this, so that they are batched.
+/// While a job has other work to assign, spot checks of trusted agents' results are delayed until the next multiple of
+/// this interval, so that several can be assigned together.
 const INTERVAL_MS: u64 = 50;
-/// Maximum number of earlier results that one batch queues for a spot check, as when the agent that confirmed them has
-/// been discredited. In that case the rest count as missed checks, which the job's result shows.
+/// Maximum number of earlier results that one event batch queues for a new spot check, for example because the agent
+/// that confirmed them has been found to be dishonest. In that case the remaining results count as missed checks, which
+/// the job's result reports.
 pub(super) const RECHECKS_MAX: usize = 2048;
 
 /// Opens a spot check for each result that was chosen in this batch.
@@ -88,8 +90,8 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     }
 }
 
-/// Records which agent is carrying out spot checks, if that is what these leases are for. `freed_by` is the event that
-/// gave the agent room for them.
+/// If the leases in `e` are for spot checks, records which agent is carrying those checks out. `freed_by` is the event
+/// that gave the agent the capacity for them.
 pub fn assigned(world: &mut World, e: &ShardAssigned, freed_by: EventIndex) {
     if e.role.is_work() {
         return;
@@ -122,7 +124,8 @@ pub fn reopen_unanswered(world: &mut World, end: LeaseEnd<'_>, reason: RequeueRe
     }
 }
 
-/// Records a signed answer to a spot check.
+/// Records the signed result of an agent that has recomputed a shard for a spot check. If it is the first to differ
+/// from the checked result, the job counts a wrong result.
 pub fn answered(world: &mut World, answer: SignedResult) {
     let now = world.now();
     let LeaseId { job, shard, .. } = answer.lease;
@@ -177,8 +180,11 @@ fn add_to_reputation(world: &mut World, check: &SpotCheck) {
     sync_lease_limit(world, agent);
 }
 
-/// Returns whether a verifier is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
-/// one provider could otherwise fake a result, in order to frame a rival that has failed the shard.
+/// Returns whether `verifier`'s confirmation of `agent`'s result is strong enough to blame a third agent for having
+/// failed the same shard.
+///
+/// The verifier must be an anchor (an agent that the operator trusts) or, in a cluster without anchors, belong to
+/// another provider than `agent`. Two agents of one provider could otherwise fake a result in order to frame a rival.
 fn may_vouch_for(world: &World, verifier: AgentId, agent: AgentId) -> bool {
     let verifier = &world.agents[verifier];
     let agent = &world.agents[agent];
@@ -191,7 +197,8 @@ fn stage_of(world: &World, result: &SignedResult) -> (JobId, u16) {
     (job, world.jobs[job].stage_number_of(shard))
 }
 
-/// Closes spot checks that ended without a verdict.
+/// Closes spot checks that were given up without confirming or refuting their results. They count as missed, unless the
+/// job needs every result confirmed, in which case they are started again.
 pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
     world.verification.trust_mut().note_evidence(world.batch.index);
     for shard in e.shards.iter() {
@@ -223,7 +230,8 @@ pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
         || checks.of_job(id).any(|(_, check)| awaits_all || check.is_required)
 }
 
-/// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
+/// Finishes a job's stage if all of its results have been merged, no spot check is outstanding, and no rerun stage has
+/// yet to be compared with its earlier results. If only such checks remain, the job enters the `Verifying` state.
 pub fn try_finish_stage(world: &mut World, id: JobId) {
     let Some(job) = world.jobs.unfinished(id) else { return };
     if !job.is_complete() {
@@ -239,7 +247,8 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
     }
 }
 
-/// Withdraws the confirmations that rest on a discredited verifier alone, and has those results checked again.
+/// Withdraws the confirmations that only `verifier` has given, because that agent is no longer trusted, and has those
+/// results spot-checked again.
 pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
     for (job, results) in world.verification.spot_checks_mut().take_confirmed_by(verifier) {
         world.working_on(job);
@@ -270,7 +279,7 @@ pub fn recheck_confirmed_by(world: &mut World, verifier: AgentId) {
     }
 }
 
-/// Forgets the samples and checks of results that have been recalled or discarded.
+/// Drops the spot checks, and the candidates for spot checks, of shards whose results have been discarded.
 pub fn forget(world: &mut World, job: JobId, shards: &Runs) {
     world.verification.spot_checks_mut().forget(job, |shard| shards.contains(shard));
 }

@@ -21,7 +21,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{AgentId, EffectFailure, EffectId, Failure, JobId, ResultsDoubted, Runs, ShardIndex, Verify};
 
-/// Fails a job unless a wrong result may have caused the failure.
+/// Fails a job, unless the failure may have been caused by a wrong result of earlier work that no spot check has
+/// confirmed. In that case, those results are checked first and the job carries on.
 pub fn fail_unless_misled(d: &mut Decider<'_>, job: JobId, failure: Failure) {
     if !investigate(d, job, &failure) {
         fail(d, job, failure);

@@ -21,14 +21,15 @@ use forge_event::{
     ShardRequeued, TrustLevel, TrustReason,
 };
 
-/// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong.
-/// `AGENTS_PER_STRIKE` raises the limit for large providers.
+/// Once this many of a provider's agents have been proven wrong, its remaining agents get no more work, and their
+/// results are recomputed. `AGENTS_PER_STRIKE` raises the limit for large providers.
 const STRIKES_MAX: usize = 2;
-/// A provider is allowed one more agent that is proven wrong per this many connected agents with a confirmed result,
-/// because a large provider always has a few broken machines. Other agents do not count, since a reusable token enrols
-/// any number of them for free.
+/// For every this many connected agents that have had a result confirmed, a provider may have one more agent proven
+/// wrong before it is suspended, because a large provider always has a few broken machines. Agents without a confirmed
+/// result do not count, since a reusable token can enrol any number of them for free.
 const AGENTS_PER_STRIKE: usize = 50;
-/// Maximum number of a provider's connected agents that are quarantined at once, and likewise of its disconnected ones.
+/// When an agent is proven wrong, at most this many of its provider's connected agents are quarantined, and as many of
+/// its disconnected ones.
 const SUSPECTS_MAX: usize = 1024;
 /// When an agent is proven wrong, its provider's other agents are quarantined, except those that have been offline for
 /// longer than this. They may never return, and their held earnings would stay frozen.
@@ -79,7 +80,8 @@ pub fn provider_suspended(world: &mut World, e: &ProviderSuspended) {
     world.verification.trust_mut().suspend_provider(e.provider, world.batch.index);
 }
 
-/// Notes an agent that has just connected, if its provider is suspended.
+/// If an agent that has just connected belongs to a suspended provider, marks the agent to be suspended later in this
+/// event batch.
 pub fn joined(world: &mut World, agent: AgentId) {
     if is_due_for_suspension(world, agent) {
         world.verification.trust_mut().note_arrival(agent, world.batch.index);
@@ -133,7 +135,9 @@ pub(super) fn promote(d: &mut Decider<'_>, agent: AgentId) {
     d.emit(AgentReleased { agent, to, reason: TrustReason::Verified });
 }
 
-/// Quarantines the other agents of the provider of one that was proven wrong, or suspends them after repeated strikes.
+/// Quarantines the other agents of the `culprit`'s provider, after the culprit has been proven wrong. If too many of
+/// the provider's agents have been proven wrong, the provider and its agents are suspended instead, and get no more
+/// work.
 ///
 /// `strikes` is the number of the provider's agents that have been proven wrong, including the `culprit`.
 pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u32) {

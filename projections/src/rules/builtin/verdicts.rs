@@ -54,14 +54,14 @@ enum Verdict {
     /// Another agent has to compute the shard.
     Open,
     Confirmed,
-    /// A dispute is settled.
+    /// The agents have disagreed, and the result with the digest `correct` has won.
     Settled {
         correct: Digest,
         evidence: Evidence,
     },
 }
 
-/// How strong the case is against the agents that have lost a dispute.
+/// How strong the evidence is against the agents whose result has lost a disputed spot check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Evidence {
     /// Their results are proven wrong, so they are removed.
@@ -134,7 +134,7 @@ pub fn judge_answers(d: &mut Decider<'_>) {
     confirm(d, confirmed);
 }
 
-/// Returns the events that received some results, in ascending order and without duplicates.
+/// Returns the `result.received` events that delivered `results`, in ascending order and without duplicates.
 fn receiving_events<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<EventIndex> {
     results.into_iter().map(|result| result.received).collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -162,7 +162,8 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
     }
 }
 
-/// Ends a dispute in favour of the `correct` result, and closes the check.
+/// Ends a spot check in which agents have disagreed, in favour of the `correct` result. The agents that returned
+/// another result are removed or quarantined.
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, evidence: Evidence) {
     let LeaseId { job, shard, .. } = check.result.lease;
     demote_losers(d, check, correct, evidence);
@@ -213,17 +214,19 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, eviden
                 trust::suspect_siblings(d, agent, strike);
             }
         } else {
-            // Unlike an outvoted agent, a refuted one also forfeits its held earnings.
+            // `Refuted` means that an anchor has contradicted a reproducible result. Unlike `Outvoted`, it also makes
+            // the agent forfeit its held earnings.
             let reason = if by_anchor && is_reproducible { TrustReason::Refuted } else { TrustReason::Outvoted };
             d.emit(AgentQuarantined { agent, reason });
         }
     }
 }
 
-/// Abandons a check that no further agent can carry out.
+/// Gives up a spot check that no further agent can carry out.
 ///
-/// A dispute is settled in favour of an anchor or, in a required check, of a majority of providers. Failing that, every
-/// agent in it is quarantined.
+/// If the agents so far have disagreed, the result of an anchor (an agent that the operator trusts) wins. Without an
+/// anchor, a majority of providers wins if the result had to be confirmed. Failing that, every agent that took part is
+/// quarantined.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
     if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {

@@ -27,17 +27,18 @@ use forge_event::{
     AbandonReason, AgentId, AttemptNumber, JobId, ProviderId, Resources, Role, Runs, ShardIndex, Verify,
 };
 
-/// One batch considers this many of the oldest waiting checks, plus a random sample of the same size.
+/// Each event batch tries to assign this many of the oldest waiting spot checks, plus a random sample of the same size.
 const CHECKS_SEEN_MAX: usize = 256;
 /// A check is abandoned after this many agents have taken it without answering.
 const UNANSWERED_MAX: usize = 3;
-/// A required check is abandoned after this many unanswered assignments. It can go to one agent several times.
+/// A spot check of a result that has to be confirmed is given up after this many assignments have ended without a
+/// result. Such a check can go to the same agent several times.
 const REQUIRED_UNANSWERED_MAX: usize = 6;
 
 /// The size of the random sample of agents that is tried before all agents with room are searched.
 const AGENTS_SEEN_MAX: usize = 64;
-/// An agent may hold this many checks beyond its window, or an eighth of its window if that is more, so that checks do
-/// not have to wait for a free agent.
+/// An agent may hold this many spot checks beyond its normal limit on leases (its window), or an eighth of that limit
+/// if that is more, so that checks do not have to wait for a free agent.
 const CHECKS_AHEAD_MIN: u32 = 4;
 
 /// Assignments that have been chosen but not emitted yet, so that those for one agent and stage can share an event.
@@ -67,8 +68,8 @@ enum VerifierSearch {
 
 /// Adds one spot check to the `pending` assignments.
 ///
-/// An assignment that reserves resources is emitted at once and by itself, because the search for the next verifier
-/// sees only the reservations that are in the state.
+/// An assignment that reserves resources is emitted at once and by itself, because the search for the next check's
+/// agent sees only the reservations that are already in the state.
 fn assign_check(
     d: &mut Decider<'_>,
     pending: &mut Pending,
@@ -146,7 +147,8 @@ pub fn assign_spot_checks(d: &mut Decider<'_>, is_wanted: impl Fn(JobId) -> bool
     pending.flush(d);
 }
 
-/// Returns the connected agents of which any one would get a waiting check, if it had room.
+/// Returns the connected agents that a waiting spot check is waiting for: any one of them would get the check if it had
+/// free capacity.
 pub fn awaited_by(world: &World, check: &SpotCheck) -> Vec<AgentId> {
     let mut eligibility = Eligibility::of(world, check);
     // As in `choose`, a required check settles for an agent that is not fresh only if there is no other.
@@ -164,8 +166,8 @@ pub(in crate::rules) struct Eligibility<'w> {
     world: &'w World,
     check: &'w SpotCheck,
     demand: Cow<'w, Demand>,
-    /// Whether to skip quarantined agents, and providers that have already been asked for this check. Either could use
-    /// up its limited attempts by never answering.
+    /// Whether to skip quarantined agents, and providers that have already been asked to do this spot check. Either
+    /// could use up the check's limited attempts by never answering.
     wants_fresh: bool,
 }
 
@@ -175,12 +177,13 @@ impl<'w> Eligibility<'w> {
         Eligibility { world, check, demand, wants_fresh: false }
     }
 
-    /// Returns whether an agent may take the check, given room for it.
+    /// Returns whether an agent may carry out the spot check. Its free capacity is not considered.
     pub fn allows(&self, id: AgentId) -> bool {
         self.world.agents[id].accepts_work() && self.allows_once_connected(id)
     }
 
-    /// Returns whether the check goes to an anchor even if other agents are idle.
+    /// Returns whether the spot check has to wait for an anchor (an agent that the operator trusts) even if other
+    /// agents are idle. It does if agents have disagreed, and an eligible anchor is connected.
     fn awaits_anchor(&self) -> bool {
         self.check.is_disputed() && self.world.agents.anchors().any(|id| self.allows(id))
     }
@@ -213,7 +216,8 @@ impl<'w> Eligibility<'w> {
             && !world.verification.trust()[id].is_suspect()
     }
 
-    /// Returns whether an agent's answer would count in a required check, in which each provider has one vote.
+    /// Returns whether an agent's result would count in the spot check of a result that has to be confirmed
+    /// independently. In such a check, each provider has only one vote.
     fn can_vote(&self, id: AgentId) -> bool {
         let Eligibility { world, check, .. } = self;
         let job = check.result.lease.job;
@@ -238,9 +242,10 @@ impl<'w> Eligibility<'w> {
     }
 }
 
-/// Finds an agent for a check. `pending` has the assignments of this batch that are not in the state yet.
+/// Finds an agent for a spot check. `pending` has the assignments of this event batch that are not in the state yet.
 ///
-/// For a required check, it changes `eligibility.wants_fresh`, and leaves it as it was in the last search.
+/// If the result has to be confirmed, the search first skips providers that have already been asked, and then includes
+/// them. `eligibility.wants_fresh` is left at the value of the last search.
 fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending) -> VerifierSearch {
     let world = eligibility.world;
     let check = eligibility.check;

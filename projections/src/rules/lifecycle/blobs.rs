@@ -20,7 +20,12 @@ pub fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitt
         world.tenants.check_blob_quota(e)?;
     }
     if let Some(id) = e.job {
-        ensure(!e.is_implicit, || Rejection::internal("only a client's upload can be implicit"))?;
+        ensure(!e.is_implicit, || {
+            Rejection::internal(
+                "a blob that belongs to a job cannot be marked as a temporary (implicit) upload; only a client's \
+                 upload can",
+            )
+        })?;
         // An interrupted task may still upload after its job has ended.
         let job_takes_blob = world
             .jobs
@@ -30,11 +35,15 @@ pub fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitt
     }
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     ensure(!e.is_pack || (has_tasks && e.uploader.is_none()), || {
-        Rejection::internal("a node makes packs only for jobs with tasks")
+        Rejection::internal(
+            "a pack (a blob that bundles small task outputs) must be stored by a node, for a job with tasks",
+        )
     })?;
     let Some((agent, lease)) = e.uploader else { return Ok(()) };
     ensure(e.job == Some(lease.job) && e.name.is_none(), || {
-        Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
+        Rejection::internal(
+            "a blob that an agent uploads must have no name, and must belong to the job of the agent's lease",
+        )
     })?;
     let limit = world.upload_limit(agent, lease, &e.digest, adapters);
     let UploadLimit { bytes, blobs } = limit.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
@@ -46,13 +55,14 @@ pub fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitt
     })
 }
 
-/// Returns whether a blob must be checked against its project's quota: a pack always is, and any other blob if it is
-/// new.
+/// Returns whether a blob must be checked against its project's quota. A pack, in which a node bundles the small
+/// outputs of many tasks, always is. Any other blob is checked only if it is new.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     e.is_pack || execution::is_new_blob(world, e)
 }
 
-/// Records a blob from a client, the hub or an agent. Only a client's blob names no job.
+/// Records a blob that a client, the hub or an agent has stored. A blob from the hub or an agent belongs to a job,
+/// whereas a client's upload belongs only to its project.
 pub fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
     if let Some(job) = e.job {
         return execution::blob_recorded(world, job, e);
@@ -62,12 +72,14 @@ pub fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded)
     world.tenants.blobs_mut().record_upload(e, user, now);
 }
 
-/// Checks a request to pin blobs. Blobs that the project no longer has are ignored; the node detects them afterwards
-/// and tells its client.
+/// Checks a request to pin blobs, which keeps them from being deleted until a job that uses them is submitted. Blobs
+/// that the project no longer has are ignored here. The node detects them afterwards, and tells its client.
 pub fn admit_pin(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     let is_valid = e.digests.len() <= LISTED_INPUTS_MAX && e.digests.is_sorted_by(|a, b| a < b);
-    ensure(is_valid, || Rejection::internal("claimed blobs must be sorted, unique and not too many"))
+    ensure(is_valid, || {
+        Rejection::internal("the list of blobs to pin must be sorted, free of duplicates and within its length limit")
+    })
 }
 
 /// Checks that the inputs listed for an unfinished job exist in its project.
@@ -76,7 +88,9 @@ pub fn admit_pin(world: &World, by: Option<&RequestOrigin>, e: &BlobsClaimed) ->
 pub fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     let job =
         world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
-    ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
+    ensure(e.digests.len() <= LISTED_INPUTS_MAX, || {
+        Rejection::internal("one event lists more of a job's input blobs than the limit allows")
+    })?;
     ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
     for digest in &e.digests {
         let exists = world.tenants.blobs().get(job.project(), digest).is_some();
@@ -85,7 +99,8 @@ pub fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     Ok(())
 }
 
-/// Makes a job hold its listed inputs, and ends the listing with its last part.
+/// Adds references from a job to input files that its manifest lists, so that they cannot be deleted. A long manifest
+/// takes several events, and the last one marks the manifest as read.
 pub fn listed(world: &mut World, e: &JobInputsListed) {
     let project = world.jobs[e.job].project();
     reference_inputs(world, e.job, &e.digests);

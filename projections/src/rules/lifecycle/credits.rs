@@ -78,7 +78,7 @@ fn charge(world: &mut World, id: JobId, charged: i128) {
     world.ledger.books_mut().add_spending(job.project(), owner, world.at, SpendingSums { charged, refunded: 0 });
 }
 
-/// Takes the earnings that an event has made payable out of their agent's holdback.
+/// Removes the earnings that `e` has made payable from the agent's held earnings.
 fn release_earnings(world: &mut World, e: &CreditPosted) {
     // The event states only an amount. The ledger finds the earnings behind it again from the time.
     // An agent that is being forgotten gets everything that is held, as if all of it had expired.
@@ -87,7 +87,8 @@ fn release_earnings(world: &mut World, e: &CreditPosted) {
     world.batch.record_cause(last_earned);
 }
 
-/// Records why an event has taken earnings from an agent's holdback, if it is such an event.
+/// Records the cause of an event that confiscates, refunds or shares an agent's held earnings. Does nothing for other
+/// events.
 fn link_to_cause(world: &mut World, event: &Event) {
     match event {
         Event::CreditForfeited(e) => {
@@ -117,7 +118,8 @@ fn unspend(world: &mut World, id: JobId, amount: Credits) {
     world.tenants.unspend(job.project(), amount, job.funding.expect("the job has reserved credits").admitted);
 }
 
-/// Takes the results that an accrual pays for off the ledger's unpaid list, and links them to the payment.
+/// Marks the results that the payment `e` covers as paid, and links each of them to the payment, so that the payment
+/// can be reversed if the result is never signed.
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
     for paid in &e.results {
         // `mark_paid` returns the event that billed for the results.
@@ -131,7 +133,8 @@ fn mark_paid(world: &mut World, e: &CreditAccrued) {
     }
 }
 
-/// Matches a reversed payment with its results, voiding those that no `shard.requeued` event has voided yet.
+/// Updates the results whose payment `e` has reversed because they were not signed in time. Each result is marked as
+/// void, unless the `shard.requeued` event for its shard has already done that.
 fn void_results(world: &mut World, e: &CreditVoided) {
     for PaidResults { agent, attempt, shards } in &e.results {
         for lease in shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: *attempt }) {

@@ -1,4 +1,5 @@
-//! Outages of the hub never count against a job: while one lasts, work waits and no limit is used up.
+//! Keeps an outage of the hub from counting against a job. While an outage lasts, work waits, and none of the job's
+//! retries or time limits is used up.
 //!
 //! | Trouble | Recorded by | Consequence |
 //! |---|---|---|
@@ -18,7 +19,8 @@ use forge_event::{DurationMs, LeasesPaused, LeasesResumed, StorageChanged, Times
 /// How long agents take after an outage to reconnect, to resume their transfers and to report on their attempts.
 const RECOVERY_TIME: DurationMs = DurationMs(15_000);
 
-/// Pauses or resumes the lease clock. Call it before anything expires.
+/// Pauses all leases if the hub has just lost contact with all of its agents, and resumes them when the pause is over.
+/// Call it before any step that expires leases or deadlines.
 pub fn pause_or_resume(d: &mut Decider<'_>) {
     if pause_end(&d.world).is_some_and(|end| end <= d.world.at) {
         d.emit(LeasesResumed { missing: d.world.agents.losses().missing_count() });
@@ -71,10 +73,10 @@ pub fn storage_changed(world: &mut World, e: &StorageChanged) {
     }
 }
 
-/// Returns whether an outage of the hub may be why a grant looks slow or unstarted. Such work is not moved or
-/// duplicated.
+/// Returns whether an outage of the hub may be the reason why the leases in `grant` look slow or have not started. Such
+/// work is not moved to another agent or given a speculative attempt.
 ///
-/// That is so during an outage, and for `RECOVERY_TIME` after it if the grant was made before the outage ended.
+/// That is so during an outage, and for `RECOVERY_TIME` after it if the leases were granted before the outage ended.
 pub fn may_have_held_up(d: &Decider<'_>, grant: &Grant) -> bool {
     let world = &*d.world;
     if world.cluster.storage_outage().is_some() || world.agents.losses().paused_by().is_some() {

@@ -35,7 +35,8 @@ pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
     Err(Rejection::invalid_transition(action, reason))
 }
 
-/// Notes an operator's request, and records the verdict that comes with it.
+/// Records an operator's request to change an agent's trust level, for `grant_requests` to carry out. If the request
+/// declares the agent dishonest, this also records that verdict and any refund that was asked for.
 pub fn requested(world: &mut World, e: &TrustLevelRequested) {
     let index = world.batch.index;
     world.verification.trust_mut().request_level(e, index);
@@ -47,7 +48,7 @@ pub fn requested(world: &mut World, e: &TrustLevelRequested) {
     }
 }
 
-/// Carries out what operators have requested in this batch.
+/// Carries out the changes to agents' trust levels that operators have requested in this event batch.
 pub fn grant_requests(d: &mut Decider<'_>) {
     for TrustLevelRequested { agent, to, .. } in d.world.verification.trust().requests() {
         let reason = TrustReason::Requested;
@@ -88,7 +89,8 @@ pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     recall_everything(world, e.agent, adapters);
 }
 
-/// Recalls what an agent has contributed to all unfinished jobs: its confirmations of other results, and its own.
+/// Takes back everything that an agent has contributed to unfinished jobs: its own results, and its confirmations of
+/// other agents' results.
 fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
     execution::recall_confirmations(world, agent);
     for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {

@@ -1,8 +1,8 @@
 //! Machines on demand: which machines a pool starts and withdraws in answer to a poll.
 //!
-//! Invariants: a start never takes a pool beyond its maximum, counting all that either the hub or the engine knows of,
-//! and only a machine without an agent is withdrawn. That ends its token, so it cannot become busy before it is
-//! cancelled.
+//! Invariants: starting a machine never takes a pool beyond its maximum, counting every machine that either the hub or
+//! the engine knows of. Only a machine without an agent is withdrawn. Withdrawing a machine invalidates its enrolment
+//! token, so the machine cannot get work before the engine has cancelled it.
 //!
 //! A *pool* is a provider's source of agents, and its *engine*, such as Slurm, starts its machines. The pool *polls*
 //! the hub with a list of the engine's machines, and with a fresh enrolment token for each machine that it may be asked
@@ -23,7 +23,8 @@ use forge_event::{
     PoolForgotten, PoolLost, PoolPolled,
 };
 
-/// An engine may take this long to list a machine that it has started.
+/// How long a pool's engine, such as Slurm, may take to list a newly requested machine before the hub considers that
+/// machine gone.
 const LISTING_DELAY_MAX: DurationMs = DurationMs(30_000);
 /// A pool waits this long for the pending machines of other pools, which may be stuck in a queue or may not exist.
 const DEFERRAL_MAX: DurationMs = DurationMs(300_000);
@@ -38,7 +39,8 @@ struct Answer {
 }
 
 impl World {
-    /// Returns how many tokens a poll needs, or `None` if it would change nothing and need not be recorded.
+    /// Returns how many enrolment tokens a pool's poll has to carry, one for each machine that may be started. Returns
+    /// `None` if the poll would change nothing, and so need not be recorded.
     pub fn pool_poll(&self, poll: &PoolPolled, now: Elapsed) -> Option<u32> {
         let pools = self.agents.pools();
         // A new pool's first poll is recorded in order to create it, and starts no machine.
@@ -61,7 +63,7 @@ impl World {
 struct Inventory {
     ended: Vec<(EventIndex, MachineEnd)>,
     kept: Vec<EventIndex>,
-    /// How many of the kept machines will take waiting work.
+    /// How many of the kept machines are expected to take some of the waiting work, because they have not had work yet.
     coming_count: u32,
 }
 
@@ -139,12 +141,15 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     }
 }
 
-/// Returns whether a machine's token still works.
+/// Returns whether a machine's enrolment token is still valid, so that an agent on that machine can enrol.
 fn can_enrol(world: &World, machine: EventIndex) -> bool {
     world.agents.enrolments().get(machine).is_some_and(|token| token.state(world.at) == EnrolmentState::Active)
 }
 
-/// Returns how a machine has ended, if it has. `is_gone` is the engine's view, which a connected agent overrules.
+/// Returns how a pool's machine has ended, or `None` if it has not.
+///
+/// `is_gone` says that the pool's engine, such as Slurm, reports the machine as failed or missing. That is ignored
+/// while the machine's agent is connected.
 fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> {
     let Some(id) = machine.agent else { return is_gone.then_some(MachineEnd::Failed) };
     match world.agents.get(id) {
@@ -157,10 +162,12 @@ fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> 
     }
 }
 
-/// Returns whether a machine that has not ended is expected to take some of the waiting work as its first.
+/// Returns whether a pool's machine, which has not ended, is yet to get its first work and can be expected to take some
+/// of the waiting shards.
 fn awaits_work(world: &World, pool: &Pool, machine: Machine) -> bool {
     let Some(id) = machine.agent else { return true };
-    // Listed hosts differ. If one is connected while work still waits, the next may suit that work.
+    // The hosts in a pool's fixed list can differ from each other. If one is connected and work still waits, do not
+    // count on that host, because the next one may suit the work better.
     if pool.spec.host_count > 0 && world.agents[id].session.is_some() {
         return false;
     }
@@ -223,7 +230,8 @@ pub(super) fn decide(d: &mut Decider<'_>) {
     }
 }
 
-/// Lets a pool learn what its machines offer, if the agent that has connected runs on one of them.
+/// If the agent that has connected runs on a pool's machine, records its capabilities as an example of what that pool's
+/// machines offer.
 pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
     let now = world.now();
     let token = world.agents[e.agent].enrolment;
@@ -252,7 +260,7 @@ pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
     }
 }
 
-/// Removes a machine, and gives up on its agent.
+/// Removes a machine from its pool, and ends the leases of the machine's agent without waiting for it to reconnect.
 fn machine_ended(world: &mut World, e: &MachineEnded) {
     let now = world.now();
     let agent = world.agents.pools().machine(e.pool, e.machine).and_then(|machine| machine.agent);

@@ -1,8 +1,8 @@
 //! How many more machines of a pool the waiting work could use.
 //!
-//! The count reads the scheduler's queue, which has no work that is paused, starved, capped or waiting for another job.
-//! Alike shards are counted together, and the search is bounded. It can only understate the need, and what it leaves
-//! out comes into view as the work before it starts.
+//! The estimate reads the scheduler's queue, which omits jobs that are paused, out of credits, at a limit or waiting
+//! for another job. Shards with equal needs are counted together, and the search is bounded. So the estimate can only
+//! be too low, and the work that it misses is counted later, once the work ahead of it has started.
 //!
 //! A *slot* is the room to run one shard. Slots and machines are counted in millionths (`WHOLE`). A *sample* describes
 //! a machine that a pool may start, either as one of its agents has offered it or as assumed from its settings. A
@@ -31,27 +31,30 @@ use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ProjectId, Sh
 /// The fixed-point value of one machine, or of one slot (the room to run one shard). Both are counted in millionths,
 /// because short work needs only part of one.
 const WHOLE: u64 = 1_000_000;
-/// Bounds, in ms, on the least work that justifies running one more shard in parallel. Within them, that work must last
-/// as long as the pool's idle timeout.
+/// Bounds, in ms, on how much work there must be to justify running one more shard in parallel. The amount is the
+/// pool's idle timeout, clamped to these bounds.
 const WORTHWHILE_MS_MIN: u64 = 1;
 const WORTHWHILE_MS_MAX: u64 = 60_000;
-/// Maximum number of retries and runs of alike shards that one estimate of a pool's need examines.
+/// Maximum number of retries, and of groups of shards with equal needs, that are examined to estimate how many machines
+/// a pool needs.
 const ITEMS_SEEN_MAX: usize = 16_384;
 /// Maximum number of requirement classes with suitable work that one estimate of a pool's need examines.
 const REQUIREMENT_CLASSES_SEEN_MAX: usize = 64;
-/// Maximum number of other pools whose pending machines are subtracted.
+/// Maximum number of other pools whose pending machines are taken into account when estimating how many machines a pool
+/// needs.
 const COMPETITORS_SEEN_MAX: usize = 16;
 /// Maximum number of one job's spot checks that one estimate of a pool's need examines.
 const JOB_CHECKS_SEEN_MAX: usize = 64;
-/// Leases stay paused until an agent connects. After this long, a pool provides one.
+/// How long leases may stay paused, because the hub has lost contact with all agents, before a pool starts a machine.
+/// The pause ends when the first agent connects.
 const PAUSE_MAX: DurationMs = DurationMs(60_000);
 
-/// How many machines a pool needs, in addition to those that have work.
+/// How many machines a pool needs for the waiting work, in addition to its machines that already have work.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Need {
-    /// The number if there were no other pools.
+    /// The number of machines needed if no other pool takes any of the work.
     pub alone: u32,
-    /// The number that remains if the pending machines of other pools arrive first.
+    /// The number of machines still needed if the pending machines of other pools arrive first.
     pub shared: u32,
 }
 
@@ -93,7 +96,8 @@ struct Count<'w> {
     project_slots: BTreeMap<ProjectId, u64>,
     alone: Slots,
     shared: Slots,
-    /// Whether some work fits the pool's settings, but none of its machines so far. One machine at a time tries again.
+    /// Whether some work fits the pool's settings, but none of the machines that the pool has started so far. The pool
+    /// then starts one machine at a time, in case the next one fits.
     needs_trial: bool,
 }
 
@@ -118,7 +122,8 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         needs_trial: false,
     };
     estimate.add_queue(pool);
-    // One machine is needed even without a count, to try the pool again, to end a pause or to carry out a spot check.
+    // Even if no shards were counted, one machine is needed to find out whether the pool can start a suitable one, to
+    // end a pause of all leases, or to carry out a spot check.
     let needs_one = estimate.needs_trial || could_end_pause(world, pool, now) || could_confirm(world, pool);
     let machines_min = if needs_one { 1 } else { 0 };
     Need {
@@ -276,8 +281,8 @@ impl Count<'_> {
     }
 }
 
-/// Returns the shards of a queue entry that fit into `free_capacity`, as the first and the number of each group with
-/// equal needs.
+/// Returns the waiting shards of a queue entry that fit into `free_capacity`, in groups with equal needs. Each item is
+/// a group's first shard and its number of shards.
 fn alike_shards(
     job: &Job,
     work: &JobWork,

@@ -20,9 +20,10 @@ use forge_event::limits::{INLINE_BYTES_MAX, OPEN_JOB_TASKS_MAX};
 use forge_event::{Digest, Failure, RequestOrigin, Run, TasksAdded};
 
 const ACTION: &str = "add tasks";
-/// Maximum number of a job's unfinished additions. It keeps the positions of their stages within a `u16`.
+/// Maximum number of additions (requests that add tasks to an open job) with unfinished tasks in one job. Each addition
+/// is a stage, and this limit keeps the positions of stages within a `u16`.
 const UNFINISHED_MAX: usize = 4096;
-/// Maximum size of the specs and plans of a job's unfinished additions.
+/// Maximum total size of the specs and plans of the additions of tasks to one open job that are still unfinished.
 const UNFINISHED_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of different parameters over all tasks of a job.
 const PARAMETERS_MAX: usize = 256;
@@ -47,7 +48,10 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
         Rejection::invalid_transition(ACTION, reason)
     })?;
     ensure(summary.parameters.len() <= PARAMETERS_MAX, || {
-        let detail = format!("a job is limited to {PARAMETERS_MAX} parameters; use the names that it already has");
+        let detail = format!(
+            "a job is limited to {PARAMETERS_MAX} parameters; the added tasks must use parameter names that the job \
+             already has"
+        );
         Rejection::out_of_range("/spec/each", detail)
     })?;
 
@@ -63,21 +67,24 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
 
 /// Checks an addition against a job's limits on tasks and on unfinished additions.
 fn check_limits(job: &Job, e: &TasksAdded) -> Admitted {
-    ensure(e.count > 0, || Rejection::internal("an addition must have tasks"))?;
+    ensure(e.count > 0, || Rejection::internal("a request to add tasks to a job must contain at least one task"))?;
     ensure(job.shard_count + u64::from(e.count) <= OPEN_JOB_TASKS_MAX, || {
-        Rejection::invalid_transition(ACTION, format!("a job is limited to {OPEN_JOB_TASKS_MAX} tasks; open another"))
+        Rejection::invalid_transition(
+            ACTION,
+            format!("a job is limited to {OPEN_JOB_TASKS_MAX} tasks; open another job for the rest"),
+        )
     })?;
     let bytes: usize = job.stages.iter().map(|stage| stage.spec(&job.submitted).len() + stage.plan_body.len()).sum();
     ensure(job.stages.len() <= UNFINISHED_MAX && bytes <= UNFINISHED_BYTES_MAX, || Rejection::TooManyJobs {
         detail: format!(
-            "a job is limited to {UNFINISHED_MAX} unfinished additions, with {} MiB of specs; retry when some have \
-             finished, and add more tasks at a time",
+            "a job is limited to {UNFINISHED_MAX} unfinished additions of tasks, with {} MiB of specs in total; retry \
+             when some have finished, and add more tasks per request",
             UNFINISHED_BYTES_MAX >> 20
         ),
     })
 }
 
-/// Returns the job's summary as it is after an addition.
+/// Returns the summary of an open job as it will be once the tasks of `e` have been added.
 ///
 /// The summary holds what the limits need to know about the submission and all additions together. The first addition
 /// starts it from the submission.
@@ -96,7 +103,8 @@ fn summary_after(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn
     summary
 }
 
-/// Builds the stage of an addition, unless its spec is invalid or does not fit its job.
+/// Builds the stage that holds tasks added to an open job. Fails if their spec is invalid or has other options than the
+/// job.
 fn build_stage(
     world: &World,
     by: RequestOrigin,
@@ -105,7 +113,9 @@ fn build_stage(
 ) -> Result<Stage, Rejection> {
     let job = &world.jobs[e.job];
     let patched = patched_spec(&job.submitted.spec, &e.spec_patch);
-    let patched = patched.ok_or_else(|| Rejection::internal("the patch of a spec must be a JSON object"))?;
+    let patched = patched.ok_or_else(|| {
+        Rejection::internal("the changes that added tasks make to their job's spec must be a JSON object")
+    })?;
     let checked = adapter.check_spec(&patched, None);
     let spec = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?.spec;
     ensure(spec.len().max(e.spec_patch.len()) + e.plan_body.len() <= INLINE_BYTES_MAX, || {
@@ -131,7 +141,11 @@ fn build_stage(
     }
     let keeps_software = inherited_software.iter().all(|name| software.contains(name));
     ensure(keeps_software && policy == inherited, || {
-        Rejection::out_of_range("/spec", "added tasks must have the job's options and need its software")
+        Rejection::out_of_range(
+            "/spec",
+            "added tasks must have the job's options, unchanged, and must require all of the software that the job \
+             requires",
+        )
     })?;
     // The stage demands what the job does, plus the further software and the agent features that its spec needs.
     let mut demand = job.stages[0].demand.clone();

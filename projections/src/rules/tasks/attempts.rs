@@ -53,7 +53,8 @@ fn is_exhausted(world: &World, e: &ShardRequeued, task: ShardIndex, failure: Fai
     if e.attempt >= LAST_ATTEMPT {
         return true;
     }
-    // If the task has a result already, that result is judged once nobody else can be asked.
+    // If another attempt has already produced a result, do not give up. That result is judged once no further agent can
+    // run the task.
     if !verifiers::poll(world, e.job, task).is_empty() {
         return false;
     }
@@ -124,7 +125,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
     }
 }
 
-/// Returns whether an agent may report tasks of this job as failed.
+/// Returns whether an agent may report tasks of this job as failed, which is only while the job is unfinished.
 ///
 /// A finished job's escrow is released when the hub revokes the job's last lease, which would never happen if a failure
 /// ended that lease first.

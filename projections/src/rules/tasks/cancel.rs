@@ -1,7 +1,8 @@
 //! Cancelling single tasks.
 //!
-//! A request stays pending until its task can be stopped without stopping another. In a batch, that is once the agent
-//! has said which task is the slow one, and the task may well finish before then.
+//! A request stays pending until its task can be stopped without stopping another task. A task in a batch can be
+//! stopped only once the agent has said which of the batch's tasks is running, and the task may well finish before
+//! then.
 //!
 //! A *batch* is several short tasks under one lease, and a *row* is the record of a task's final outcome.
 
@@ -18,7 +19,8 @@ use forge_event::{
     AgentId, EventIndex, JobId, LeaseId, RequestOrigin, Runs, ShardIndex, TasksCancelRequested, TasksCancelled, limits,
 };
 
-/// Maximum number of pending requests of a job, and of the pieces into which cancelled tasks cut its queue.
+/// Limits how much state cancelling single tasks can create. It applies to the sum of a job's pending cancellation
+/// requests and the separate ranges into which cancellations have split its queued tasks.
 const PIECES_MAX: usize = 16_384;
 
 /// Checks a request to cancel some of a job's tasks.
@@ -40,7 +42,8 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
     ensure(piece_count <= PIECES_MAX, || {
         Rejection::invalid_transition(
             ACTION,
-            "too many scattered tasks have been cancelled; try again once the job has passed them",
+            "too many scattered tasks have been cancelled in this job; try again once the tasks between them have \
+             started",
         )
     })
 }
@@ -73,7 +76,7 @@ pub fn cancel_queued(d: &mut Decider<'_>, job: JobId) {
     d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
     if !tasks.is_empty() && !d.is_full() {
         d.emit(TasksCancelled { job, tasks });
-        // Failures may have been waiting for the verdict on one of these tasks.
+        // Other failed tasks may have been waiting for one of these tasks to be rerun, so ask for another event batch.
         let has_reports = d.world.scheduler.track_records().watched_in(job).next().is_some();
         d.defer_if(has_reports);
     }

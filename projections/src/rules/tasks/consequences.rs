@@ -28,7 +28,10 @@ use forge_event::{
     AgentExcluded, AgentId, AgentJoined, AgentReadmitted, DurationMs, EventIndex, JobId, LeaseId, TaskSettled,
 };
 
-/// Counts the reports that a task's row contradicts. The `agreeing` agents have had its result.
+/// Once a task has its final result, records which other agents that result contradicts: those whose attempt ended
+/// without a result and, if the task has succeeded, those on which it failed.
+///
+/// `agreeing` lists the agents that produced the final result.
 pub fn count_contradictions(world: &mut World, lease: LeaseId, agreeing: &[AgentId], has_succeeded: bool) {
     let reports = world.scheduler.history(lease.job, lease.shard).reports.clone();
     for report in reports.iter().filter(|report| !agreeing.contains(&report.agent())) {
@@ -40,7 +43,7 @@ pub fn count_contradictions(world: &mut World, lease: LeaseId, agreeing: &[Agent
     }
 }
 
-/// Returns the connected agents, other than `agent`, that get a job's tasks.
+/// Returns the connected agents, other than `agent`, that are eligible for a job's next task.
 fn peers(world: &World, job: JobId, agent: AgentId) -> impl Iterator<Item = AgentId> {
     // The job's next task stands for all of its tasks. If none is waiting, the demand of the whole job is used.
     let next_task = world.scheduler.work(job).and_then(|work| work.next_shard());
@@ -51,14 +54,17 @@ fn peers(world: &World, job: JobId, agent: AgentId) -> impl Iterator<Item = Agen
     candidates_for(world, demand).filter(move |other| *other != agent)
 }
 
-/// Returns whether a job could run and verify its next task without an agent.
+/// Returns whether a job has enough other agents to run and verify its next task without `agent`.
 fn is_dispensable(world: &World, id: JobId, agent: AgentId) -> bool {
     let job = &world.jobs[id];
     let mut peers = peers(world, id, agent);
     if job.task_verification().is_some() { verifiers::has_quorum(world, job, peers) } else { peers.next().is_some() }
 }
 
-/// Returns for how long a job excludes an agent whose contradicted attempt has taken the time `lost`, if at all.
+/// Returns for how long an agent should get no more of a job's tasks, or `None` if it should not be excluded.
+///
+/// One of the agent's attempts has failed, but the task did better on another agent. `lost` is how long that attempt
+/// took.
 fn exclusion_time(world: &World, job: JobId, agent: AgentId, lost: DurationMs) -> Option<DurationMs> {
     // A job that has ended later in the same batch has no records any more.
     world.scheduler.track_records().get(job, agent)?;
@@ -69,7 +75,8 @@ fn exclusion_time(world: &World, job: JobId, agent: AgentId, lost: DurationMs) -
     (!excluded.contains(&agent) && is_dispensable(world, job, agent)).then_some(time)
 }
 
-/// Excludes the agents that this batch has contradicted once too often.
+/// Excludes agents from a job for a while if, as of this event batch, too many of the tasks that failed on them have
+/// done better on other agents.
 pub fn exclude_outliers(d: &mut Decider<'_>) {
     let contradicted = d.world.scheduler.contradicted().to_vec();
     for ended in contradicted {
@@ -88,7 +95,8 @@ pub fn exclude_outliers(d: &mut Decider<'_>) {
     }
 }
 
-/// Gives the agents that are excluded another chance, once their time is up or their job needs them.
+/// Lets agents that were excluded from a job have its tasks again, once the exclusion has expired or the job cannot
+/// continue without them.
 pub fn readmit_due(d: &mut Decider<'_>) {
     // This is a bounded sample of the agents that are excluded or await a verdict.
     for (job, agent) in verdicts::watched(d) {
@@ -126,7 +134,7 @@ pub fn excluded(world: &mut World, e: &AgentExcluded) {
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 
-/// Lets an agent have a job's tasks again. It keeps its record.
+/// Ends an agent's exclusion from a job. The record of the agent's earlier failures in that job is kept.
 pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
     world.batch.record_cause(world.jobs[e.job].updated);
     world.scheduler.track_records_mut().update(e.job, e.agent, |record| record.excluded_until = None);
@@ -135,13 +143,15 @@ pub fn readmitted(world: &mut World, e: &AgentReadmitted) {
     world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
 }
 
-/// Records what the comparison of a verified task has found, and deals with the agents that it has outvoted.
+/// Records the outcome of comparing several agents' results for a task of a verified job, and penalises the agents
+/// whose results were outvoted.
 pub(super) fn of_comparison(world: &mut World, e: &TaskSettled) {
     let poll = verifiers::poll(world, e.job, e.task);
     let reports = &world.scheduler.history(e.job, e.task).reports;
     let successes = || poll.votes().filter(|vote| vote.has_succeeded);
     let has_mixed_classes = BTreeSet::from_iter(successes().map(|vote| vote.class)).len() > 1;
-    // An agent can tell a spot check from a first attempt, so only agreement about the latter speaks for it.
+    // An agent can tell whether it is running a spot check or a task's first attempt, and could be honest only in spot
+    // checks. So only a confirmed first attempt counts in its favour.
     let confirmed = reports
         .tested_agent()
         .filter(|agent| e.is_confirmed && e.agreeing.contains(agent) && successes().any(|vote| vote.agent == *agent));
@@ -180,17 +190,19 @@ pub(super) fn of_comparison(world: &mut World, e: &TaskSettled) {
     }
 }
 
-/// Records that a task's votes differ and that none of them stands.
+/// Records that agents have produced different results for a task, and that no result has enough votes to be accepted.
 ///
-/// `successes` has each agent that has succeeded, and whether another result had more votes than its own.
+/// `successes` lists each agent on which the task succeeded, and whether another result had more votes than that
+/// agent's.
 fn record_undecided(world: &mut World, job: JobId, successes: &[(AgentId, bool)]) {
     world.jobs.update_verification(job, |verification| verification.counts.disputed += 1);
-    // The program is erratic, so the job's earlier majorities were chance, and prove nothing against their losers.
+    // The program's results vary from run to run, so the job's earlier majorities were chance, and prove nothing
+    // against the agents that they outvoted.
     world.scheduler.fleet_mut().clear_outvoted_by(job);
     for &(agent, is_outnumbered) in successes {
         let records = world.scheduler.track_records_mut();
         let is_in_doubt = records.update(job, agent, |record| record.count_dispute(is_outnumbered));
-        // A critical job has checked every row already.
+        // A job with `critical` verification has already had every result checked, so nothing has to be recalled.
         if is_in_doubt && !world.jobs[job].is_critical() {
             recall::recall_rows(world, agent, job);
         }

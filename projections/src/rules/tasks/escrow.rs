@@ -33,11 +33,13 @@ pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);
 /// How much future run time a top-up of the escrow pays for: the usual amount, and the minimum when credits are scarce.
 const ADVANCE_MS_MAX: u128 = 30_000;
 const ADVANCE_MS_MIN: u128 = 1_000;
-/// Within the bounds of an advance, a top-up takes the remaining credits divided by this, so that all of a project's
-/// jobs run out together.
+/// When credits are scarce, one top-up of a job's escrow takes the remaining credits divided by this number, so that
+/// all of a project's jobs run out together. The top-up still pays for between `ADVANCE_MS_MIN` and `ADVANCE_MS_MAX` of
+/// run time.
 const HEADROOM_DIVISOR: u128 = 4;
 
-/// The escrow of one unfinished, planned and metered job. All amounts are in micro-credits.
+/// A view of the credits that are reserved (the escrow) for an unfinished job whose tasks are billed by run time. All
+/// amounts are in micro-credits.
 pub(crate) struct Escrow<'w> {
     world: &'w World,
     job: &'w Job,
@@ -134,7 +136,7 @@ impl<'w> Escrow<'w> {
     /// Returns the credits to add to the escrow for one more task.
     ///
     /// # Errors
-    /// If a limit does not allow it.
+    /// If the project's balance, or a limit on credits of the job or the project, does not allow that amount.
     pub fn top_up_for_one(&self) -> Result<Credits, Failure> {
         let (headroom, limit) = self.headroom();
         if self.shortfall(1) <= headroom {
@@ -145,7 +147,8 @@ impl<'w> Escrow<'w> {
         Err(Failure::Credits { project, expense: Expense::Task, cost, limit })
     }
 
-    /// Returns the amount to whose multiples top-ups are rounded.
+    /// Returns the unit to which top-ups of the escrow are rounded up: the larger of one task's deposit and the price
+    /// of one CPU for `ADVANCE_MS_MIN`.
     fn step(&self) -> u128 {
         self.per_task.max(self.price.of_cpu_ms(ADVANCE_MS_MIN))
     }
@@ -164,8 +167,8 @@ impl<'w> Escrow<'w> {
         Some(Deadline(now.0 + ms_left.min(u32::MAX.into()) as u64))
     }
 
-    /// Returns the credits to add to the escrow, as far as the limits allow, to pay `unpaid` and for all running tasks
-    /// up to now.
+    /// Returns the credits to add to the escrow so that it covers the `unpaid` micro-credits and the time that the
+    /// running tasks have used so far. The amount is capped by the limits on credits.
     pub fn arrears(&self, unpaid: u128) -> Credits {
         let owed = unpaid + self.price.of_cpu_ms(self.meter.cpu_ms(self.world.cluster.deadline(self.world.at)));
         let (headroom, _) = self.headroom();
@@ -223,7 +226,8 @@ pub fn funded(world: &mut World, e: &CreditReserved) {
     }
 }
 
-/// Records credits that a job has given back. While the job is unfinished, they count towards its limit no more.
+/// Records reserved credits that a job has returned to its project. If the job is unfinished, those credits stop
+/// counting towards its `max_credits`.
 pub fn released(world: &mut World, e: &CreditReleased) {
     if world.jobs.unfinished(e.job).is_some() {
         world.jobs.adjust_funding(e.job, -e.amount.0.cast_signed());

@@ -9,7 +9,9 @@ use crate::scheduler::LeaseEnd;
 use crate::world::World;
 use forge_event::{AgentId, AttemptLimit, FailureCode, LeaseId, Phase, ShardReportedFailed};
 
-/// Returns whether a report hands tasks back. Beyond the limit, or once the tasks run, it counts as a failure instead.
+/// Returns whether an agent's failure report only returns tasks that the agent has not started.
+///
+/// The report counts as a real failure if any of its tasks has begun to run, or has been returned too often already.
 pub fn is_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
     let is_at_limit = |task| world.scheduler.history(e.job, task).has_reached(AttemptLimit::HandBacks);
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
@@ -17,7 +19,8 @@ pub fn is_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
     e.code == FailureCode::NotStartedInTime && !e.shards.iter().any(|task| is_at_limit(task) || has_started(task))
 }
 
-/// Handles tasks that have just been handed back. `built_for` has the leases among them that were waiting for a build.
+/// Handles tasks that an agent has just returned unstarted. `built_for` lists those of their leases that were waiting
+/// for the agent to build the job's software.
 pub fn handed_back(world: &mut World, end: LeaseEnd<'_>, built_for: &[LeaseId]) {
     metering::handed_back(world, end.job, end.agent);
     for lease in built_for {
@@ -25,7 +28,8 @@ pub fn handed_back(world: &mut World, end: LeaseEnd<'_>, built_for: &[LeaseId]) 
     }
 }
 
-/// Records that an agent has handed a task back because its software is ready.
+/// Records that an agent has returned a task unstarted after building its software, and makes the scheduler prefer that
+/// agent for the task.
 fn record_build(world: &mut World, agent: AgentId, lease: LeaseId) {
     if world.scheduler.work(lease.job).is_some_and(|work| work.is_under_way(lease.shard)) {
         world.scheduler.record_start(&world.jobs[lease.job], lease, agent);

@@ -24,12 +24,15 @@ use forge_event::{
     AgentId, AgentJoined, AttemptNumber, DurationMs, JobCancelRequested, JobId, Resources, Runs, ShardIndex, Timestamp,
 };
 
-/// A failing machine is compared with at most this many others.
+/// Maximum number of machines whose running tasks are examined to decide whether in-place tasks keep failing because of
+/// one broken machine.
 const COMPARED_MAX: usize = 64;
-/// A pool's machine needs the time for a task's limit, or this percentage of its lifetime, whichever is less.
+/// An in-place task goes to a pool's machine only if that machine will stay up for the task's time limit, or for this
+/// percentage of the machine's lifetime, whichever is less.
 const LIFETIME_PERCENT: u64 = 75;
 
-/// Returns the leases of tasks in place that an agent has been granted, but does not list when it joins.
+/// Returns the leases of in-place tasks (which run in the user's own folder) that an agent has been granted, but does
+/// not list when it joins.
 ///
 /// Each entry has the job, the attempt number and the tasks of one grant.
 pub fn forgotten_leases(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNumber, Runs)> {
@@ -46,7 +49,8 @@ pub fn forgotten_leases(world: &World, e: &AgentJoined) -> Vec<(JobId, AttemptNu
     forgotten
 }
 
-/// Cancels the jobs whose tasks may have run in the part of the history that a recovery has lost.
+/// After the cluster has been recovered, cancels the unfinished jobs that run in place (in the user's own folder).
+/// Their tasks may have run in the part of the log that was lost, and must not run twice.
 pub fn cluster_recovered(world: &mut World) {
     let jobs = world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.in_place().is_some());
     for job in Vec::from_iter(jobs.map(|(id, _)| id)) {
@@ -55,19 +59,21 @@ pub fn cluster_recovered(world: &mut World) {
     }
 }
 
-/// Identifies an agent's machine. A pool starts one agent after another on the same broken host.
+/// Returns a name for an agent's machine: the host name if a pool started the agent, and otherwise the agent's ID. A
+/// pool can start one agent after another on the same broken host.
 fn machine_of(world: &World, agent: AgentId) -> String {
     let is_pooled = world.scheduler.fleet()[agent].is_pooled;
     if is_pooled { world.agents[agent].capabilities.host.clone() } else { agent.to_string() }
 }
 
-/// Returns the work to which a job's tasks belong, if they run in place.
+/// Returns the user and the program of a job that runs in place, or `None` for any other job. Machines are compared on
+/// tasks with the same user and program.
 fn work_of(job: &Job) -> Option<Work> {
     Some(Work { user: job.in_place()?.user, program: job.program()? })
 }
 
-/// Returns the longest time for which a machine other than `machine`, and that is not failing, has been running a task
-/// of this work.
+/// Returns how long the oldest running task of the same user and program (`work`) has been running on another machine
+/// than `machine`. Machines on which such tasks keep failing are ignored.
 fn running_elsewhere(world: &World, work: Work, machine: &str) -> DurationMs {
     let runs = &world.scheduler.track_records().in_place;
     let now = world.elapsed();
@@ -83,7 +89,8 @@ fn running_elsewhere(world: &World, work: Work, machine: &str) -> DurationMs {
     of_sound.map(|(_, time)| time).max().unwrap_or_default()
 }
 
-/// Tells the judge how a task has ended, if it ran in place.
+/// If a task ran in place (in the user's own folder), counts its success or failure for its machine, so that a broken
+/// machine can be recognised.
 pub(super) fn count_row(world: &mut World, row: &TaskRow) {
     let Some(work) = work_of(&world.jobs[row.job]).filter(|_| row.outcome != RowOutcome::Cancelled) else { return };
     let machine = machine_of(world, row.agent);
@@ -97,7 +104,8 @@ pub(super) fn count_row(world: &mut World, row: &TaskRow) {
     world.scheduler.track_records_mut().in_place.count_failure((work, &machine), lasted, now, elsewhere);
 }
 
-/// Returns how long an agent has to wait for a task in place because such tasks keep failing on its machine.
+/// Returns how long an agent has to wait for an in-place task because similar tasks keep failing on its machine, or
+/// `None` if it need not wait.
 fn delay(world: &World, (id, task): (JobId, ShardIndex), agent: AgentId) -> Option<Delay> {
     let work = work_of(&world.jobs[id])?;
     let runs = &world.scheduler.track_records().in_place;
@@ -113,7 +121,8 @@ fn delay(world: &World, (id, task): (JobId, ShardIndex), agent: AgentId) -> Opti
     runs.delay((work, &machine), started_at, world.elapsed(), || running_elsewhere(world, work, &machine))
 }
 
-/// Returns why a task that runs in place should not be risked on an agent. `wake_at` is told when that may lapse.
+/// Returns why an in-place task, which can run only once, should not go to an agent, or `None` if it may. If the reason
+/// is temporary, `wake_at` is called with the time at which it may end.
 pub fn objection(
     world: &World,
     (id, task): (JobId, ShardIndex),

@@ -81,8 +81,8 @@ pub fn record(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, repor
     }
 }
 
-/// Makes a task wait for an agent that stays longer, if its agent's time limit is what has interrupted it. Call it
-/// while the lease is live.
+/// If an attempt was interrupted because its agent reached the end of its lifetime, makes the task wait for an agent
+/// that stays up longer. Call this before the lease ends.
 pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: LeaseId) {
     // Ignore a lease without a reservation. Its task was sent ahead and may never have started, so its age says nothing
     // about how long the task runs.
@@ -100,7 +100,10 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
     let is_awaited = world.scheduler.attempts().interrupted(e.agent, e.lease()).is_some()
         && world.upload_grant(e.agent, e.lease()).is_some();
     ensure(is_awaited && e.result.len() <= limits::SALVAGED_BYTES_MAX, || {
-        Rejection::internal("only the logs of an interrupted attempt can be salvaged")
+        Rejection::internal(
+            "a stopped task's final upload is accepted only for an attempt that the hub has interrupted, and within \
+             the size limit",
+        )
     })
 }
 
@@ -114,7 +117,8 @@ pub(super) fn outcome_of(
     world.jobs.get(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
 }
 
-/// Ends the attempts that report a preemption which the hub does not accept. Their results then find no lease.
+/// Revokes the leases of attempts whose agents report them as preempted, if the hub does not accept that outcome. The
+/// results of those attempts are then rejected for lack of a lease.
 ///
 /// This runs before the batch's results are accepted or rejected.
 pub fn refuse_preemptions(d: &mut Decider<'_>) {
@@ -143,7 +147,8 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
     }
 }
 
-/// Returns why a live attempt may not end as preempted, if there is a reason.
+/// Returns why the hub does not accept that a running attempt was preempted (stopped by its agent): other attempts at
+/// the task are still running, or the task has been preempted too often. Returns `None` if the hub accepts it.
 fn preemption_refusal(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReason> {
     let work = world.scheduler.work(lease.job)?;
     let reason = if work.race(lease.shard).is_some_and(|race| race.running.len() > 1) {

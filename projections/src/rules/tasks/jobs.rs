@@ -9,12 +9,14 @@ use crate::world::World;
 use alloc::format;
 use forge_event::{Failure, JobId, JobSubmitted, StagePlanned};
 
-/// Checks that a job's tasks can be compared between two machines, and that there are two.
+/// Checks that a submitted job can be verified: its tasks can be repeated on a second machine, and a second machine is
+/// available unless the job may wait for one.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapter: &dyn TaskAdapter) -> Admitted {
     let unmet_requirement =
         if e.is_open { Some("tasks that are added while it runs") } else { adapter.unrepeatable_option(&e.spec) };
     if let Some(unmet_requirement) = unmet_requirement {
-        let detail = format!("a job with {unmet_requirement} cannot be verified; leave out one or the other");
+        let detail =
+            format!("a job with {unmet_requirement} cannot be verified; leave out either that feature or `verify`");
         return Err(Rejection::out_of_range("/verify", detail));
     }
     // A job that may wait can be submitted before its second machine has connected.
@@ -51,8 +53,9 @@ pub fn admitted(world: &mut World, id: JobId) {
     world.jobs.conclude(id, world.batch.index);
 }
 
-/// Records whether the verification of a job that has just finished is complete, which decides the rows (the outcomes
-/// of tasks) that clients see. The job keeps its files, because its rows refer to them even if it has failed.
+/// Handles the end of a job of tasks. For a verified job, it records whether verification was completed, which
+/// determines the task outcomes that clients see. The job keeps its files even if it has failed, because its task
+/// outcomes refer to them.
 pub fn finished(world: &mut World, id: JobId) {
     let job = &world.jobs[id];
     let project = job.project();

@@ -35,7 +35,8 @@ fn credible_time(world: &World, agent: AgentId, lease: LeaseId, reported: Durati
     reported.min(leased_for).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
 }
 
-/// Returns the time up to which an agent is paid. It may have run nothing since it was disconnected.
+/// Returns the time up to which an agent's running attempts are paid for: now, or the moment at which the agent was
+/// disconnected, because it may have run nothing since then.
 fn paid_until(world: &World, agent: AgentId) -> Deadline {
     world.agents[agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since)
 }
@@ -86,8 +87,8 @@ fn bill(
     let cpu_ms = world.scheduler.fleet_mut().take_cpu_time(agent, reported_cpu_ms, now);
     let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(reported_cpu_ms.max(1));
     let price = world.ledger.price_of(job).expect("an admitted job has a price");
-    // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their
-    // pay.
+    // A software build runs alongside the tasks that occupy the agent's CPUs. Its time is exempt from the cap above,
+    // because it would otherwise reduce the pay for those tasks.
     let reports = end.leases().filter_map(|lease| world.scheduler.attempts().observed(lease));
     let build_ms: u128 = reports.map(|seen| u128::from(seen.built_by(paid_until(world, agent)).0)).sum();
     let total = price.of_cpu_ms(billed_cpu_ms + build_ms);
@@ -173,14 +174,16 @@ fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     bill(world, end, Purpose::Stopped, reported_times.into_iter());
 }
 
-/// Bills the builds of attempts that are otherwise free. Call this while their leases are live.
+/// Bills the time spent building a job's software, for attempts whose run time is not billed. Call this before their
+/// leases end.
 fn bill_builds(world: &mut World, end: LeaseEnd<'_>) {
     if world.scheduler.attempts().meter(end.job).count > 0 {
         bill(world, end, Purpose::Stopped, core::iter::repeat(DurationMs(0)));
     }
 }
 
-/// Passes the build that ended leases may have stood for on to another task that waits for it.
+/// The cost of building a job's software on an agent is billed to one of the tasks that wait for the build. In case
+/// that task's lease is among those that have ended, this chooses another waiting task to bill.
 pub fn pass_on_build(world: &mut World, end: LeaseEnd<'_>) {
     if world.scheduler.attempts().meter(end.job).count > 0 {
         let now = world.cluster.deadline(world.at);
@@ -188,7 +191,8 @@ pub fn pass_on_build(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
-/// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
+/// Tops up the escrow (the reserved credits) of each job of tasks to cover what this event batch has billed the job, as
+/// far as the limits on credits allow.
 pub fn cover_unpaid(d: &mut Decider<'_>) {
     let mut totals = BTreeMap::new();
     for unpaid in d.world.ledger.unpaid().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
@@ -276,7 +280,8 @@ pub fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     reserve_credits(d, job, amount);
 }
 
-/// Keeps a job in the queue if its next task needs a larger deposit than the one that has just started.
+/// After a task has started, reserves more credits if the job's escrow does not cover its next task, which may need a
+/// larger deposit. This keeps the job in the scheduler's queue.
 pub fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
     if d.world.jobs[job].is_starved()
         && let Some(Ok(amount)) = Escrow::of(&d.world, job).map(|escrow| escrow.top_up_for_one())

@@ -1,4 +1,4 @@
-//! Why a task may not go to an agent that meets its demand.
+//! Reasons for not giving a task to an agent, even though that agent meets the task's requirements.
 
 use super::{in_place, verifiers};
 use crate::demand::Demand;
@@ -7,8 +7,8 @@ use crate::world::World;
 use core::cell::LazyCell;
 use forge_event::{AgentId, JobId, ShardIndex, Timestamp};
 
-/// Returns a function that finds the objection, if any, to giving a task to an agent. `wake_at` is told when an
-/// objection may lapse.
+/// Returns a function that says why a task should not go to a given agent, or returns `None` if it may. If a reason is
+/// temporary, `wake_at` is called with the time at which it may end.
 pub fn objections(
     world: &World,
     task: (JobId, ShardIndex),

@@ -27,7 +27,8 @@ use crate::world::World;
 use alloc::sync::Arc;
 use forge_event::{AgentId, Digest, DurationMs, JobId, LeaseId, RequeueReason, ShardIndex};
 
-/// Changes the reports about a task, and keeps the agents' lists of unsettled ones in step.
+/// Applies `edit` to the outcomes that agents have reported for a task, and updates each agent's list of tasks whose
+/// outcome is not final yet.
 ///
 /// A task is listed as unsettled for one agent only, the *tested* one: the first to vote, or else the only one to have
 /// tried the task.
@@ -47,7 +48,8 @@ pub fn change(world: &mut World, job: JobId, task: ShardIndex, edit: impl FnOnce
     }
 }
 
-/// Records an attempt after which its task runs again in any case. `ran` is the time that it has charged.
+/// Records a failed attempt whose task runs again without waiting for a verdict. `ran` is the run time that the agent
+/// has charged for the attempt.
 pub fn add_failed_attempt(world: &mut World, ended: Arc<EndedAttempt>, kind: OutcomeKind, ran: DurationMs) {
     let LeaseId { job, shard: task, .. } = ended.lease;
     if kind != OutcomeKind::Excused {
@@ -56,7 +58,8 @@ pub fn add_failed_attempt(world: &mut World, ended: Arc<EndedAttempt>, kind: Out
     change(world, job, task, |reports| reports.add(ended, kind, ran));
 }
 
-/// Records an attempt that could finish its task, which then gets its row, runs again or waits for a verdict.
+/// Records an attempt whose result could be the task's final outcome. The result then becomes final, or the task runs
+/// again as a check, or the task waits for the checks of its agent's earlier failures.
 pub fn add_result(world: &mut World, ended: EndedAttempt, outcome: &TaskOutcome, adapters: &dyn Adapters) {
     let agent = ended.agent;
     let LeaseId { job: id, shard: task, attempt } = ended.lease;

@@ -1,8 +1,9 @@
-//! What agents report about attempts that last: their phases, which drive metering, and batches that they cut short.
+//! Agents' progress reports on long attempts. A report gives the attempt's phase, which determines what is billed, and
+//! may cut a batch of tasks short.
 //!
 //! An attempt goes through the phases assigned, fetching, building, running and delivering, in that order. A *batch* is
 //! several short tasks under one lease. An agent *shortens* it to give back the tasks that it has not started. A lease
-//! is *set aside* while its agent builds the job's software, and then reserves no CPU.
+//! is *parked* while its agent builds the job's software, and then reserves no CPU.
 
 use super::escrow::UNOBSERVED_TIME_MAX;
 use super::metering;
@@ -13,7 +14,8 @@ use forge_event::{AgentId, AttemptStatus, AttemptsObserved, DurationMs, LeaseId,
 
 /// How often the progress of a long transfer is recorded, each time with a new timeout for its phase.
 const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);
-/// A build is paid for, so reports of progress extend it only until it has lasted this long.
+/// Progress reports extend the timeout of a software build only until the build has lasted this long, because the
+/// client pays for that time.
 const BUILD_TIME_MAX: DurationMs = DurationMs(3 * 3_600_000);
 
 impl World {
@@ -23,8 +25,8 @@ impl World {
         Some(seen.ran_by(self.cluster.deadline(at.max(self.at))))
     }
 
-    /// Returns whether a report says anything new about a live attempt. That is the case up to five times per attempt,
-    /// and beyond that only while files are being transferred.
+    /// Returns whether an agent's progress report says anything new about a running attempt, and so is worth recording
+    /// in the log. That happens up to five times per attempt, and beyond that only while files are being transferred.
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
         let attempts = self.scheduler.attempts();
@@ -45,8 +47,8 @@ impl World {
             };
             is_due && may_be_extended && status.transferred_bytes > last_report.transferred_bytes
         });
-        // A lease that was set aside during a build has no reservation, so its task cannot start.
-        if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
+        // A lease that was parked during a build has no reservation, so its task cannot start.
+        if status.phase > Phase::Building && self.scheduler.is_parked(agent, lease) {
             return false;
         }
         (status.phase > attempts.phase(lease) || is_newly_shortened || has_progressed)
@@ -54,7 +56,8 @@ impl World {
     }
 }
 
-/// Admits a report only if it has news, so that an agent cannot fill the log. The rest of it is ignored.
+/// Admits an agent's progress report only if it says something new about at least one attempt, so that an agent cannot
+/// fill the log. The report's other entries are ignored.
 pub fn admit(world: &World, e: &AttemptsObserved) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     ensure(
@@ -105,7 +108,7 @@ pub fn observe(world: &mut World, agent: AgentId, status: &AttemptStatus) -> boo
     // During a build, free the lease's CPU, and let one of the waiting tasks pay for the build. Once the task runs,
     // record that its agent has all that the task needs.
     if seen.phase == Phase::Building {
-        world.scheduler.set_aside(agent, status.lease, now.index);
+        world.scheduler.park(agent, status.lease, now.index);
         world.scheduler.account_for_build(agent, id, &world.jobs[id], leased_for.min(UNOBSERVED_TIME_MAX), at);
     } else if seen.phase >= Phase::Running {
         world.scheduler.record_start(&world.jobs[id], status.lease, agent);

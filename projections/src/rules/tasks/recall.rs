@@ -1,4 +1,4 @@
-//! Running tasks again whose rows rest on a discredited agent.
+//! Running tasks again if their final outcome was computed or confirmed by a discredited agent.
 //!
 //! A *row* is a task's final outcome. An agent is discredited if, for example, it has been outvoted or removed as
 //! dishonest.
@@ -8,8 +8,8 @@ use crate::rules::base::recall::{is_recallable, mark_recalled, undo_progress};
 use crate::world::World;
 use forge_event::{AgentId, JobId, Run, Runs};
 
-/// Takes an agent's results out of a job. Does nothing unless the job is verified, because only then are its rows
-/// hidden until it ends.
+/// Takes an agent's results out of a job, so that those tasks run again. Does nothing unless the job is verified,
+/// because any other job has already shown its results to the client.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId) {
     world.working_on(id);
     if is_recallable(world, id) && world.jobs[id].task_verification().is_some() {
@@ -17,7 +17,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId) {
     }
 }
 
-/// Has the tasks of a verified job run again whose rows an agent has computed or confirmed.
+/// Reruns the tasks of a verified job whose final outcome `agent` has computed or confirmed.
 pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
     if world.scheduler.track_records().get(id, agent).is_none() {
         return;
@@ -34,7 +34,7 @@ pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
     rerun(world, id, &tasks);
 }
 
-/// Drops the rows of finished tasks, and arranges for those tasks to run again.
+/// Discards the final outcomes (rows) of finished tasks, and arranges for those tasks to run again.
 pub fn rerun(world: &mut World, id: JobId, tasks: &ShardSet) {
     if tasks.is_empty() {
         return;

@@ -12,8 +12,8 @@ use forge_event::{LeaseId, ResultAccepted};
 
 /// Returns whether a result has the values of more tasks than its lease covers.
 ///
-/// If results are compared, failures count too. The hub has hashed the result as a whole, so it could not check the
-/// digest of a part that is left after cutting off another.
+/// In a verified job, failed tasks count too. The hub has hashed the result as a whole, so if it cut off the surplus
+/// tasks, it could not check the digest of the remainder.
 pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
     let LeaseId { job, shard, .. } = result.lease;
     let (Some(work), Some(inline)) = (world.scheduler.work(job), &result.inline) else { return false };
@@ -25,7 +25,7 @@ pub fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adap
     task_count > work.batch_of(shard).count()
 }
 
-/// Bills for accepted results, ends their leases, and gives each task its row or has it run again.
+/// Bills for accepted results and ends their leases. Each task then either gets its final outcome or runs again.
 pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) {
     // The order of these steps matters. The results can be read only while they are undecided, billed only while their
     // leases are live, and recorded only after those leases have ended.

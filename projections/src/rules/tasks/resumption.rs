@@ -60,7 +60,7 @@ impl World {
     }
 }
 
-/// Checks the announcement of a checkpoint.
+/// Checks an agent's announcement that a task which the hub has stopped is saving a checkpoint.
 pub fn admit_saving(world: &World, e: &AttemptSaving) -> Admitted {
     ensure(world.may_announce_checkpoint(e.agent, e.lease()), || {
         Rejection::internal("only an attempt that the hub has stopped can announce a checkpoint, and only once")
@@ -77,7 +77,7 @@ pub fn saving(world: &mut World, e: &AttemptSaving) {
     world.scheduler.attempts_mut().interrupt(Interrupted { record, saving, ..attempt });
 }
 
-/// Carries an agent's announcements over to its new session, if it still has their attempts.
+/// When an agent reconnects, keeps waiting for the checkpoints that it has announced, if it still lists their attempts.
 pub fn agent_joined(world: &mut World, e: &AgentJoined) {
     for lease in &e.held {
         world.scheduler.attempts_mut().keep_saving(e.agent, *lease, e.epoch);
@@ -99,7 +99,10 @@ pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     let count = e.checkpoints.len();
     let is_bounded = count <= TasksResumed::PART_MAX && recorded.len() + count <= TasksResumed::TASKS_MAX;
     ensure(job.resumed_dependency().is_some() && is_ascending && is_bounded, || {
-        Rejection::internal("resumed tasks must ascend, and their number is bounded")
+        Rejection::internal(
+            "invalid list of resumed tasks: the job must resume another, and the tasks must be in ascending order and \
+             within the size limit",
+        )
     })
 }
 

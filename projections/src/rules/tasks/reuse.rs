@@ -11,7 +11,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::{RetiredChange, World};
 use forge_event::{EffectId, LineageRecorded, Reuse, TasksReused};
 
-/// Returns whether a kind can take over the results of an earlier job in this way.
+/// Returns whether a kind of job supports the given mode of reusing an earlier job's results.
 pub fn is_supported(adapter: &dyn TaskAdapter, reuse: Reuse) -> bool {
     reuse == Reuse::Succeeded || adapter.accepts_files()
 }
@@ -31,16 +31,20 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
         && e.ranges.is_sorted_by(|a, b| a.tasks.last < b.tasks.first);
     let is_bounded = e.ranges.len() <= TasksReused::RANGES_MAX && recorded.len() <= TasksReused::RUNS_MAX;
     ensure(job.reused_dependency().is_some() && is_ascending && is_bounded, || {
-        Rejection::internal("reused tasks must ascend, in a bounded number of runs")
+        Rejection::internal(
+            "invalid list of reused tasks: the job must reuse another, and the ranges must be in ascending order and \
+             within the size limit",
+        )
     })
 }
 
-/// Checks a part of the lineage of a job that is about to be planned, or to get more tasks.
+/// Checks one part of a job's lineage, the list of agents behind the results that it takes from earlier jobs. The job
+/// must be about to be planned, or be open for more tasks.
 pub fn admit_lineage(world: &World, e: &LineageRecorded) -> Admitted {
     let is_due = world.jobs.unfinished(e.job).is_some_and(|job| job.stages.is_empty() || job.submitted.is_open);
     ensure(is_due, || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.reused.len().max(e.inputs.len()) <= LineageRecorded::PART_MAX, || {
-        Rejection::internal("a lineage has too many contributions")
+        Rejection::internal("one event lists too many of the agents behind a job's inputs or reused results")
     })
 }
 

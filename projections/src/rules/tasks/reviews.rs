@@ -1,6 +1,7 @@
-//! Earnings that an operator decides about: reviews of the time that a task has taken.
+//! Reviews, in which an operator decides whether an agent has charged too much time for a task.
 //!
-//! A program can work harder on one machine, so a difference in time proves nothing, and no rule refunds it.
+//! A program can do more work on one machine than on another, so a difference in run time proves nothing, and the hub
+//! never refunds it automatically.
 //!
 //! A *review* freezes an agent's held earnings from one project until an operator has settled it.
 
@@ -15,13 +16,16 @@ use forge_event::{AgentId, DurationMs, LeaseId, ReviewSettled, ShardId};
 
 /// An honest agent may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
-/// An honest agent may also need this long to start a worker that the other agent has kept warm.
+/// Extra run time that is allowed when two agents' times for a task are compared. One agent may have had to start a
+/// Python worker that the other already had running.
 const COLD_START_MAX: DurationMs = DurationMs(5_000);
 
-/// Opens a review for each agent that has charged far more time for a task, however its attempt ended, than the fastest
-/// of the `agreeing` ones. The last of those has taken `ran`, and `has_succeeded` is their outcome.
+/// Opens a review, which freezes earnings until an operator decides, for each agent that has charged far more time for
+/// a task than the fastest of the `agreeing` agents, which produced its final result. `ran` is the time of the last of
+/// those agents, and `has_succeeded` says whether the result is a success.
 ///
-/// The task stands for those that were not repeated, so the review covers all of the agent's pay from that project.
+/// The task is a sample of the agent's tasks that were not repeated, so the review covers all of the agent's held
+/// earnings from that project.
 pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs, has_succeeded: bool) {
     let task = ShardId { job: lease.job, shard: lease.shard };
     let project = world.jobs[task.job].project();
@@ -36,7 +40,7 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
         return;
     };
     let plausible_ms_max = verifier_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
-    // One agent's word must not freeze the pay of another.
+    // A single other agent's result is not enough to freeze an agent's earnings, so further evidence is required.
     let is_corroborated = |agent| {
         let record = world.scheduler.track_records().get(task.job, agent);
         agreeing.len() > 1
@@ -53,7 +57,8 @@ pub fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ra
     }
 }
 
-/// Checks that a review is open, and can cover the refund.
+/// Checks an operator's decision on earnings that are under review: the review must be open, and the refund must not
+/// exceed the amount under review.
 pub fn admit(world: &World, e: &ReviewSettled) -> Admitted {
     let Some((_, review)) = world.ledger.reviews(e.agent).find(|(project, _)| *project == e.project) else {
         let reason = format!("no earnings of agent {} from project {} are under review", e.agent, e.project);
@@ -67,7 +72,7 @@ pub fn admit(world: &World, e: &ReviewSettled) -> Admitted {
     })
 }
 
-/// Closes a review, and notes its refund.
+/// Closes the review of an agent's earnings from a project, and requests the refund that the operator has decided on.
 pub fn settled(world: &mut World, e: &ReviewSettled) {
     let now = world.now();
     let terms = holding_terms(world, e.agent);

@@ -1,4 +1,4 @@
-//! The end of a task: its row, or another run of its program, and the failure of its job.
+//! What happens when a task's result is accepted: the task gets its final outcome or runs again, and its job may fail.
 //!
 //! A *row* is the record of a task's final outcome. Rows go to disk, through `world.batch.retired_changes`. One lease
 //! can cover a *batch* of short tasks, and its result then has a *part* for each run of tasks that ended alike.
@@ -31,7 +31,7 @@ use forge_event::{
 /// Maximum number of tasks that one event requeues.
 const RERUNS_PER_BATCH_MAX: usize = 1024;
 
-/// The accepted results of one event, whose tasks have yet to get their rows or to be run again.
+/// The task results that one event has accepted, before each task is given its final outcome or is run again.
 pub struct Finished {
     /// The outcomes of each lease, which cover no more tasks than the lease has.
     pub outcomes: Vec<Vec<TaskOutcome>>,
@@ -88,7 +88,8 @@ impl Finished {
         Some(finished)
     }
 
-    /// Notes which tasks have outlasted their agent. Call it while their leases are live.
+    /// Makes each task that was stopped because its agent reached the end of its lifetime wait for an agent that stays
+    /// up longer. Call this before the leases end.
     pub fn note_outlasting(&self, world: &mut World, end: LeaseEnd<'_>) {
         for (lease, parts) in end.leases().zip(&self.outcomes) {
             if parts[0].verdict == TaskVerdict::Preempted {
@@ -97,7 +98,7 @@ impl Finished {
         }
     }
 
-    /// Gives each task its row or has it run again. Call it once the leases have ended.
+    /// Gives each task its final outcome (its row), or has the task run again. Call this once the leases have ended.
     pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>, adapters: &dyn Adapters) {
         let outcomes = core::mem::take(&mut self.outcomes);
         let starts = core::mem::take(&mut self.starts);
@@ -122,7 +123,8 @@ impl Finished {
         }
     }
 
-    /// Gives tasks with one outcome their row, has them run again, or has them wait for a verdict.
+    /// Handles consecutive tasks that have ended in the same way: their outcome becomes final, or they run again, or
+    /// they wait for a verdict.
     fn record_part(
         &mut self,
         world: &mut World,
@@ -229,7 +231,10 @@ impl Finished {
         if has_pool || has_agents { Some(raised) } else { None }
     }
 
-    /// Gives a task more memory, unless one agent's word would then keep it from all the others.
+    /// Raises the memory that a task reserves after it has run out of memory on `agent`.
+    ///
+    /// Does nothing if this is the only report so far and no other agent has that much memory, because the agent could
+    /// otherwise lie in order to keep the task for itself.
     fn raise_memory(world: &mut World, agent: AgentId, lease: LeaseId) {
         let LeaseId { job, shard: task, .. } = lease;
         let Some(raised) = Self::with_more_memory(world, lease) else { return };
@@ -315,7 +320,8 @@ fn ended_attempt(
     }
 }
 
-/// Records the row and the usage of tasks whose program has run. `agreeing` has all agents with this result.
+/// Records the final outcome and the resource usage of tasks whose program has run. `agreeing` lists all agents that
+/// have produced this result.
 ///
 /// `check` says whether that result was confirmed, was due for a check that could not be made, or needed none.
 pub(super) fn finish_with_result(
@@ -373,7 +379,8 @@ pub(super) fn finish_with_result(
     finish(world, row);
 }
 
-/// Names the agents that have confirmed a row, and credits them with their agreement.
+/// Records in a task's final outcome (`row`) which other agents have confirmed it. If the task succeeded, this also
+/// counts an agreement in favour of each of the `agreeing` agents.
 fn confirm(world: &mut World, row: &mut TaskRow, agreeing: &[AgentId]) {
     row.confirmed_by = agreeing.iter().copied().filter(|agent| *agent != row.agent).collect();
     if row.has_succeeded {
@@ -404,7 +411,8 @@ fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>
     }
 }
 
-/// Returns the row of a task that has not succeeded. `lease` is its last attempt.
+/// Returns the record of the final outcome (the row) of a task that has not succeeded. `lease` is the task's last
+/// attempt.
 pub(super) fn failed_row(world: &World, agent: AgentId, lease: LeaseId, outcome: RowOutcome) -> TaskRow {
     let LeaseId { job, shard: task, attempt } = lease;
     let history = world.scheduler.history(job, task);
@@ -430,13 +438,13 @@ pub(super) fn failed_row(world: &World, agent: AgentId, lease: LeaseId, outcome:
     }
 }
 
-/// Fails a task that has no result that counts.
+/// Records that a task has failed for good without a usable result.
 pub(super) fn abandon(world: &mut World, agent: AgentId, lease: LeaseId, cause: Abandonment) {
     let row = failed_row(world, agent, lease, RowOutcome::Abandoned(cause));
     finish(world, row);
 }
 
-/// Records a row, which ends its tasks.
+/// Records the final outcome (`row`) of one or more tasks, which ends those tasks.
 ///
 /// The scheduler marks the tasks as done, the job counts their outcome, and the row goes to disk. The job may then be
 /// due to end, because these were its last tasks or one failure too many.

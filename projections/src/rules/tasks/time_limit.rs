@@ -1,6 +1,7 @@
 //! Raising the time limit of a job's tasks while they run.
 //!
-//! A limit is never lowered. Agents enforce it, so one that has not heard of a change yet must still be within it.
+//! A limit is never lowered. Agents enforce the limit, so a task must stay within the new limit even if its agent has
+//! not heard of the change yet.
 
 use crate::jobs::{Job, Stage, Tasks};
 use crate::rejection::{Admitted, Rejection, ensure};
@@ -28,7 +29,8 @@ pub fn check(job: &Job, tasks: &Tasks, limit: DurationMs) -> Admitted {
     })
 }
 
-/// Gives a job's live attempts the time that `limit` adds. Call it while the job still has its old limit.
+/// Extends the timeouts of a job's running attempts when its time limit is raised to `limit`. Call this while the job
+/// still has its old limit.
 pub fn extend_leases(world: &mut World, id: JobId, limit: DurationMs) {
     let job = &world.jobs[id];
     // The leases of one grant share a timeout. It grows by the largest increase that any of their tasks gets, which is

@@ -1,4 +1,4 @@
-//! Tasks that take their machines down.
+//! Detects tasks that crash the machines on which they run.
 //!
 //! A machine that a task has killed may report that late or never. So the hub counts the agents that vanish while they
 //! run a task, and gives up on the task once too many have.
@@ -9,7 +9,8 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AgentJoined, JobId, LeaseId, RequeueReason, ShardIndex, ShardRequeued};
 
-/// Counts an agent against the tasks that `e` has requeued, if it has vanished with them.
+/// If the tasks in `e` were requeued because their agent disconnected without notice, adds one to each task's count of
+/// vanished agents.
 pub fn count_if_vanished(world: &mut World, e: &ShardRequeued, agent: AgentId) {
     if e.reason == RequeueReason::Revoked && world.agents[agent].lost.is_some_and(|lost| lost.is_unannounced) {
         for task in e.shards.iter() {
@@ -18,7 +19,8 @@ pub fn count_if_vanished(world: &mut World, e: &ShardRequeued, agent: AgentId) {
     }
 }
 
-/// Restarts that count for the lost tasks that an agent still has when it joins, because only its network had failed.
+/// Resets the count of vanished agents for each lost task that a reconnecting agent still holds. The task has not
+/// crashed that machine: only the network had failed.
 pub fn survived(world: &mut World, e: &AgentJoined) {
     for &LeaseId { job, shard, attempt } in &e.held {
         if world.scheduler.history(job, shard).failed_attempts.lost.contains(&(e.agent, attempt)) {
@@ -28,7 +30,9 @@ pub fn survived(world: &mut World, e: &AgentJoined) {
     }
 }
 
-/// Returns whether a task is taken to kill its machines. As with crashes, one provider among several is no proof.
+/// Returns whether so many agents have vanished while running a task that the task is assumed to crash its machines.
+///
+/// If several providers could run the task, it is not enough that only one provider's agents have vanished.
 pub fn kills_its_machines(world: &World, job: JobId, task: ShardIndex) -> bool {
     let failed_attempts = &world.scheduler.history(job, task).failed_attempts;
     let agents = Vec::from_iter(failed_attempts.lost.iter().map(|(agent, _)| *agent));

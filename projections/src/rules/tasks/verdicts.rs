@@ -19,7 +19,8 @@ use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Abandonment, AgentId, Failure, JobId, RequeueReason, Runs, ShardIndex, ShardRequeued, TaskSettled};
 
-/// One batch looks at this many watched agents of the oldest jobs, plus a random sample of the same size.
+/// Limits how many agents one event batch examines for due verdicts and for exclusions that have ended: this many from
+/// the oldest jobs, plus a random sample of the same size.
 const WATCHED_SEEN_MAX: usize = 32;
 
 /// Returns the verdict on a task, or `None` if it has to run again.
@@ -38,18 +39,19 @@ pub(super) fn decide_verdict(world: &World, id: JobId, task: ShardIndex) -> Opti
     }
 }
 
-/// Returns whether a job would have outvoted most of its agents. Unless they could all be in league, its program is
-/// then at fault.
+/// Returns whether rejecting the results of the `outvoted` agents would leave a job with more outvoted agents than
+/// remaining ones. The job's program is then assumed to be at fault, unless the outvoted agents could all be colluding.
 fn would_lose_most_agents(world: &World, (id, task): (JobId, ShardIndex), outvoted: &[AgentId]) -> bool {
     let job = &world.jobs[id];
-    // The agents could all be in league if they are too few independent voters to have a quorum among themselves.
+    // The outvoted agents could all be colluding if they include too few independent voters to form a quorum.
     let earlier = job.task_verification().into_iter().flat_map(|verification| &verification.outvoted);
     let lost = Vec::from_iter(earlier.chain(outvoted).copied());
     let remaining = candidates(world, id, task).filter(|agent| !outvoted.contains(agent));
     remaining.take(lost.len()).count() < lost.len() && verifiers::has_quorum(world, job, lost.into_iter())
 }
 
-/// Returns whether a task can get another vote, now or later.
+/// Returns the outlook for running a task on a further agent that could check its result: whether such an agent is
+/// available now, is expected, is merely possible, or is ruled out.
 fn prospect(world: &World, id: JobId, task: ShardIndex) -> Prospect {
     let job = &world.jobs[id];
     let history = world.scheduler.history(id, task);
@@ -75,7 +77,7 @@ fn prospect(world: &World, id: JobId, task: ShardIndex) -> Prospect {
     if has_pool || has_checked_nothing { Prospect::Expected } else { Prospect::Possible }
 }
 
-/// Settles the tasks whose verdicts are due.
+/// Makes the outcomes of tasks final if they were waiting for a check on another agent and can now be decided.
 pub fn settle(d: &mut Decider<'_>) {
     let decided = d.world.scheduler.decided_tasks().to_vec();
     for (job, task) in decided {
@@ -91,7 +93,8 @@ pub fn settle(d: &mut Decider<'_>) {
     d.defer_if(d.world.batch.index != index_before_search);
 }
 
-/// Returns the agents with unsettled reports, or that are excluded, which this batch looks at.
+/// Returns the agents that this event batch examines, each with the job concerned. They are a bounded sample of the
+/// agents that have task outcomes waiting for a verdict, or that are excluded from a job.
 pub(super) fn watched(d: &Decider<'_>) -> Vec<(JobId, AgentId)> {
     d.sample(WATCHED_SEEN_MAX, |count, random| d.world.scheduler.track_records().sample(count, random))
 }
@@ -124,7 +127,8 @@ fn settle_reports_of(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
     }
 }
 
-/// Settles a task that is pending or queued if it has a verdict, and otherwise makes sure that it is queued.
+/// Makes a waiting task's outcome final if the results so far are enough for a verdict. Otherwise makes sure that the
+/// task is queued to run on another agent.
 fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
     let is_pending = is_pending(&d.world, job, task);
     let is_queued = d.world.scheduler.work(job).is_some_and(|work| work.wait(task).is_some());
@@ -150,7 +154,8 @@ fn settle_or_repeat(d: &mut Decider<'_>, job: JobId, task: ShardIndex) {
     }
 }
 
-/// Fails a job of which no task has been confirmed, now that `task` has turned out to be disputed or unconfirmed.
+/// Fails a verified job early if agents have not agreed on any of its tasks so far. Call it when `task` has just ended
+/// as disputed, or without an agent to confirm it.
 fn stop_if_hopeless(d: &mut Decider<'_>, id: JobId, task: ShardIndex) {
     let job = &d.world.jobs[id];
     let counts = job.task_verification().map(|verification| verification.counts).unwrap_or_default();
@@ -167,7 +172,8 @@ fn stop_if_hopeless(d: &mut Decider<'_>, id: JobId, task: ShardIndex) {
     }
 }
 
-/// Gives a task the row that its verdict calls for.
+/// Applies the verdict on a task that was checked: records the winning result as the task's final outcome, or fails the
+/// task if no result has won.
 pub fn settled(world: &mut World, e: &TaskSettled, adapters: &dyn Adapters) {
     let reports = world.scheduler.history(e.job, e.task).reports.clone();
     // Record each report as a cause of this event, for explanations.

@@ -15,10 +15,11 @@ use alloc::vec::Vec;
 use core::cell::LazyCell;
 use forge_event::{AgentId, Gpus, JobId, ProviderId, ShardIndex, Timestamp, Verify};
 
-/// The best kind of verifier is chosen among this many agents.
+/// Maximum number of agents that are compared to find the most suitable one for checking a task's result.
 const VERIFIERS_SEEN_MAX: usize = 64;
 
-/// Returns the voter for which an agent votes in a job.
+/// Returns on whose behalf an agent's result counts when a job's results are compared: its provider's, so that all of
+/// that provider's agents count once together, or its own.
 fn voter_of(world: &World, job: &Job, id: AgentId) -> Voter {
     let agent = &world.agents[id];
     // An anchor votes for itself instead of for its provider, unless the client has asked for a quorum of providers.
@@ -30,7 +31,8 @@ fn voter_of(world: &World, job: &Job, id: AgentId) -> Voter {
     }
 }
 
-/// Returns the class of a machine with this CPU class and these GPUs, as far as it matters to a job.
+/// Returns the hardware class within which a job's results are expected to be identical: the CPU class and, if the job
+/// uses a GPU, the GPU model.
 fn class_with<'w>(job: &Job, cpu: &'w str, gpus: Option<&'w str>) -> Class<'w> {
     let gpus = gpus.filter(|_| job.uses_gpu()).map(Gpus::of);
     Class { cpu, gpu_model: gpus.map(|gpus| gpus.model) }
@@ -41,7 +43,8 @@ fn class_of<'w>(world: &'w World, job: &Job, agent: AgentId) -> Class<'w> {
     class_with(job, &capabilities.cpu_class, capabilities.gpu.as_deref())
 }
 
-/// Lets the agents of a job that has just been admitted confirm each other, if they all have one provider.
+/// For a verified job that has just been admitted, allows agents of the same provider to confirm each other's results
+/// if only one provider can run the job.
 ///
 /// The providers are those of the connected agents and pools that could run the job or, if there are none yet, those
 /// that its project allows. A critical job always needs different providers.
@@ -63,14 +66,16 @@ pub fn has_quorum(world: &World, job: &Job, agents: impl Iterator<Item = AgentId
     judge::has_quorum(agents.map(|agent| voter_of(world, job, agent)), job.agreeing_min())
 }
 
-/// Returns whether an agent's success in a verified job may never stand unchecked.
+/// Returns whether every success of an agent in a verified job needs another agent's confirmation. That is so if the
+/// job is critical, or if the agent is quarantined, removed, or has been outvoted in the project.
 pub(super) fn must_be_confirmed(world: &World, job: &Job, agent: AgentId) -> bool {
     job.is_critical()
         || world.verification.trust()[agent].is_suspect()
         || world.scheduler.fleet().outvoted_in(job.project(), agent).is_some()
 }
 
-/// Returns the votes on a task. Those of agents that have been discredited since do not count.
+/// Returns the results that agents have reported for a task, as votes. It leaves out agents that have since been
+/// quarantined, removed, or outvoted in the job.
 pub(crate) fn poll(world: &World, id: JobId, task: ShardIndex) -> Poll<'_> {
     let job = &world.jobs[id];
     let reports = &world.scheduler.history(id, task).reports;
@@ -95,12 +100,14 @@ pub(crate) fn poll(world: &World, id: JobId, task: ShardIndex) -> Poll<'_> {
     Poll::new(votes, job.agreeing_min(), abstention_count)
 }
 
-/// Returns whether a new agent of this provider could have a task's next attempt.
+/// Returns whether the result of a new agent of `provider` would count as a vote on a task, so that the agent could
+/// have the task's next attempt.
 pub fn welcomes(world: &World, job: JobId, task: ShardIndex, provider: ProviderId) -> bool {
     poll(world, job, task).would_count(Voter::Provider(provider))
 }
 
-/// Returns a test of whether an agent that meets a task's demand could cast a vote that counts.
+/// Returns a test of whether an agent's result for a task would count as a further independent vote. The test assumes
+/// that the agent meets the task's requirements.
 ///
 /// Any agent will do while the task has no votes.
 fn can_verify(world: &World, id: JobId, task: ShardIndex) -> impl Fn(AgentId) -> bool {
@@ -140,11 +147,12 @@ pub fn available(world: &World, id: JobId, task: ShardIndex) -> impl Iterator<It
     })
 }
 
-/// Returns the classes to which a verified task is confined, because results may differ between classes. An empty
-/// list means that any class will do.
+/// Returns the hardware classes (CPU class and GPU model) on which a verified task has to run, because results may
+/// differ between classes. An empty list means that any class will do.
 ///
-/// The task stays in the class of its leading success or, until it has one, in the classes with enough agents to
-/// confirm a result. A class without a verifier is left out, so that a rare class cannot avoid a check.
+/// The task stays in the class on which it first succeeded or, until it has succeeded, in the classes with enough
+/// agents to confirm a result. A class with no agent left to check the task is omitted, so that a rare class cannot
+/// avoid a check.
 fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), demand: &Demand) -> Vec<Class<'w>> {
     let job = &world.jobs[id];
     let fleet = world.scheduler.fleet();
@@ -174,7 +182,7 @@ fn required_classes<'w>(world: &'w World, (id, task): (JobId, ShardIndex), deman
     classes
 }
 
-/// Orders the verifiers of a task, best first.
+/// How suitable an agent is for running a task again to check its outcome. Lower is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 struct Rank {
     has_tried: bool,
@@ -207,8 +215,10 @@ impl Rank {
     }
 }
 
-/// Returns a function that finds the objection, if any, to giving a task to an agent that meets its demand.
-/// `wake_at` is told when an objection may lapse.
+/// Returns a function that says why an agent that meets a task's requirements should still not get the task, or returns
+/// `None` if it may. For example, the agent may not be independent of those that have already run the task.
+///
+/// If a reason is temporary, `wake_at` is called with the time at which it may end.
 pub fn objections(
     world: &World,
     (id, task): (JobId, ShardIndex),
@@ -250,7 +260,8 @@ pub fn objections(
     }
 }
 
-/// Returns the objection to giving a new task to an agent that has too many reports which await a verdict.
+/// Returns why an agent should get no new task of a job while too many of its outcomes in that job are waiting to be
+/// checked, or `None` if it may have the task.
 fn objection_to_backlog(
     world: &World,
     (id, task): (JobId, ShardIndex),

@@ -1,4 +1,4 @@
-//! What it would mean for others if a job were served out of turn.
+//! Compares a job with its competitors in the queue, to tell how unfair it would be to serve that job out of order.
 //!
 //! The queue shares the agents fairly on three levels: between projects, between the users (*owners*) in a project, and
 //! between one user's jobs. On each level, the member with the lowest *virtual time* is served first. Being served
@@ -9,14 +9,15 @@ use super::{FreeCapacity, Passed, Progress, Queue, QueueEntry, RequirementClass,
 use forge_event::JobId;
 
 impl Queue {
-    /// Returns whether a job's next shards are untouched, and may start.
+    /// Returns whether a job's next shards are first attempts rather than retries, and its project's quota of running
+    /// shards lets them start.
     pub fn has_untouched_next(&self, job: JobId) -> bool {
         let member = self.jobs.get(&job).filter(|member| !self.is_throttled(member.project));
         member.and_then(|member| member.entries.first()).is_some_and(|waiting| waiting.entry == QueueEntry::Untouched)
     }
 
-    /// Returns the jobs of one requirement class that are first in line within a job's project, and among its owner's
-    /// jobs.
+    /// Returns the two jobs that compete most directly with `job`: the first in line within its project, and the first
+    /// in line among its user's jobs. Only work that has `requirement_class` and fits into `free_capacity` counts.
     pub fn first_siblings(
         &self,
         job: JobId,

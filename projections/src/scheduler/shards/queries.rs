@@ -14,9 +14,11 @@ use alloc::borrow::Cow;
 use core::ops::RangeInclusive;
 use forge_event::{AttemptNumber, Digest, DurationMs, Elapsed, Resources, Run, ShardIndex};
 
-/// A job with this many requeued shards starts no untouched ones, which bounds the number of its records.
+/// While a job has this many shards waiting for a retry, it starts no first attempts. This bounds the number of
+/// per-shard records that the job keeps.
 const REQUEUED_SHARDS_MAX: u64 = 16_384;
-/// Maximum number of agents that take part in a race, whether together or one after another.
+/// Maximum number of agents that compete for one slow shard, counting the original attempt and the speculative ones,
+/// whether they run together or one after another.
 const RACING_AGENTS_MAX: usize = 3;
 
 /// A shard's position within its queue entry: the time at which it became ready if it is a retry, and its index.
@@ -29,8 +31,8 @@ impl JobWork {
             || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Pending(_)))
     }
 
-    /// Returns whether a shard has had an attempt, and is still waiting for a result. A spot check can end in any
-    /// state.
+    /// Returns whether a shard has had an attempt, and is still waiting for a result. The lease of a spot check can end
+    /// while the shard is in any state, so an ended lease does not imply this.
     pub(crate) fn is_under_way(&self, shard: ShardIndex) -> bool {
         !self.is_accepted(shard) && *self.state(shard) != ShardState::Untouched
     }
@@ -54,7 +56,8 @@ impl JobWork {
         }
     }
 
-    /// Returns whether a live attempt may get a speculative one: it is the shard's newest, and its race is not full.
+    /// Returns whether a running attempt may be duplicated by a speculative one: it is the shard's newest attempt, and
+    /// fewer than `RACING_AGENTS_MAX` agents have competed for the shard.
     pub(crate) fn may_speculate(&self, shard: ShardIndex, attempt: AttemptNumber) -> bool {
         self.race(shard).is_none_or(|race| {
             race.agents.len() < RACING_AGENTS_MAX && race.running.iter().all(|(_, other)| *other <= attempt)
@@ -105,7 +108,7 @@ impl JobWork {
         self.waiting.len()
     }
 
-    /// Returns whether so many shards are waiting to run again that no untouched ones start.
+    /// Returns whether so many shards are waiting to run again that the job starts no first attempts.
     pub fn is_backlogged(&self) -> bool {
         self.requeued_count() >= REQUEUED_SHARDS_MAX
     }

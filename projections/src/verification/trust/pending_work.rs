@@ -1,4 +1,5 @@
-//! What the current batch has learned about agents, from which it changes their trust levels and holdback.
+//! What the current event batch has learned about agents. The batch's decisions use it to change trust levels and to
+//! take away held earnings.
 //!
 //! This *pending work* lasts for one batch. An agent's *holdback* is its earnings that have not been released yet. A
 //! *rerun* is a shard that an agent has failed, and that blames the agent if it succeeds elsewhere. An *arrival* is the
@@ -29,12 +30,14 @@ impl Trust {
         self.pending_work = PendingWork::default();
     }
 
-    /// Returns the agents that forfeit their holdback, in the order of their verdicts.
+    /// Returns the agents that were found wrong in this event batch, in order. They forfeit the earnings that are still
+    /// held.
     pub(crate) fn forfeits(&self) -> &[AgentId] {
         &self.pending_work.forfeits
     }
 
-    /// Returns the agents that a rerun has blamed in this batch, with the reasons to quarantine them.
+    /// Returns the agents that this event batch has found at fault, because a shard that they failed has succeeded
+    /// elsewhere. Each comes with the reason for quarantining it.
     pub(crate) fn failing(&self) -> Vec<(AgentId, TrustReason)> {
         self.pending_work.failing.iter().map(|(agent, (_, reason))| (*agent, *reason)).collect()
     }
@@ -52,12 +55,13 @@ impl Trust {
         self.pending_work.requests.push((index, e.clone()));
     }
 
-    /// Returns the operators' requests of this batch, in order.
+    /// Returns the changes of trust level that operators have requested in this event batch, in order.
     pub(crate) fn requests(&self) -> Vec<TrustLevelRequested> {
         self.pending_work.requests.iter().map(|(_, request)| request.clone()).collect()
     }
 
-    /// Notes that an event bears on some agent's trust level.
+    /// Records that the event at `index` is evidence about some agent, so that a change of trust level later in this
+    /// event batch can name it as its cause.
     pub(crate) fn note_evidence(&mut self, index: EventIndex) {
         self.pending_work.last_evidence = Some(index);
     }

@@ -28,7 +28,8 @@ pub struct InputAccess {
 }
 
 impl InputAccess {
-    /// Reads the program of a [`Payload`](super::Payload).
+    /// Loads the data that all tasks of a job share, which is at `program` in a [`Payload`](super::Payload), and works
+    /// out from it which blobs each task reads.
     ///
     /// # Errors
     /// Any error from `blobs`, or `bad_payload`.
@@ -63,12 +64,14 @@ impl InputAccess {
         Ok(InputAccess { tasks, task_inputs, shared, unshared: files, bundles, memory_bytes })
     }
 
-    /// Returns the range that a digest stands for, if the program lists that part of a blob as a blob of its own.
+    /// Returns where a bundle is stored, or `None` if `digest` is not that of a bundle. A bundle is a range of a larger
+    /// blob that tasks download as a blob of its own, so that they cannot read other tasks' files.
     pub fn bundle(&self, digest: &Digest) -> Option<Slice> {
         self.bundles.get(digest).copied()
     }
 
-    /// Makes one of the program's files refer to the blob in which it is really stored.
+    /// If an input file refers to a bundle (a range of a larger blob that has its own digest), makes the file refer to
+    /// that larger blob instead.
     pub fn locate(&self, entry: &mut TreeEntry) {
         if let EntryKind::File { stored, .. } = &mut entry.kind
             && let Some(bundle) = self.bundle(&stored.digest)

@@ -1,7 +1,8 @@
 //! Keeps the files of different tasks apart where they share a blob.
 //!
-//! A *bundle* is a range of such a blob whose files all go to the same tasks. A program lists it under its own digest, so
-//! agents download and verify it like any blob, and no lease opens the blob around it.
+//! A *bundle* is a range of such a blob whose files all go to the same tasks. The job's plan lists each bundle under
+//! its own digest, so agents download and verify it like any blob, and no lease gives access to the rest of the larger
+//! blob.
 
 use super::{EntryKind, InputFile, Slice};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -22,8 +23,10 @@ struct Run {
     files: Vec<usize>,
 }
 
-/// Makes `files` refer to bundles in place of the blobs that hold more than one task may read. `named` has every path
-/// that a task input stands for.
+/// Where a blob holds files for different tasks, splits it into bundles (ranges with their own digests), and makes
+/// `files` refer to those. A task then cannot read other tasks' files. Returns where each bundle is stored.
+///
+/// `named` has every path that the spec's `task_inputs` expand to.
 ///
 /// # Errors
 /// Any error from `blobs`.
@@ -49,7 +52,8 @@ pub(super) fn split(files: &mut [InputFile], named: &BTreeSet<String>, blobs: &d
     Ok(bundles)
 }
 
-/// Groups the adjacent files that go to the same tasks, in each blob that has a file which not every task gets.
+/// Returns the ranges that become bundles: groups of adjacent files that go to the same tasks. Only blobs with a file
+/// that not every task gets are divided.
 fn find_runs(files: &[InputFile], named: &BTreeSet<String>) -> Vec<Run> {
     let unshared = files.iter().filter(|file| !file.is_shared);
     let private_blobs = BTreeSet::from_iter(unshared.filter_map(|file| Some(file.entry.stored()?.digest)));
@@ -73,7 +77,8 @@ fn find_runs(files: &[InputFile], named: &BTreeSet<String>) -> Vec<Run> {
     runs
 }
 
-/// Returns the innermost named path that selects a file, which decides which tasks get it. `None` stands for all tasks.
+/// Returns the longest path in `named` that is the file's own or that of a folder above it. That path determines which
+/// tasks get the file. Returns `None` if all tasks get the file.
 fn selection<'f>(file: &'f InputFile, named: &BTreeSet<String>) -> Option<&'f str> {
     if file.is_shared {
         return None;

@@ -37,7 +37,12 @@ pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>, deleted: &[&str]) -> Vec
 
 /// Returns the index of a checkpoint. The paths of its entries have yet to be validated.
 pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Index, Fault> {
-    let invalid = || Fault::new(FailureCode::BadCheckpoint, alloc::format!("blob {digest} is not a checkpoint"));
+    let invalid = || {
+        Fault::new(
+            FailureCode::BadCheckpoint,
+            alloc::format!("blob {digest} is not a checkpoint: its index of files is missing or invalid"),
+        )
+    };
     // The blob holds the files' contents back to back, then the index, and last the index's offset in 8 bytes.
     let index_end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
     let mut offset = [0; 8];

@@ -8,23 +8,27 @@ use forge_spec::fields::{Field, Type, list, optional};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// The name of the spec's field. An agent that ignores it acts like one without namespaces, so it is no feature.
+/// The name of the spec's field that holds [`ClientPaths`]. Agents need not declare support for this field: one that
+/// ignores it behaves like an agent whose sandbox has no namespaces.
 pub(crate) const FIELD: &str = "client";
 /// Maximum number of [`ClientPaths::folders`].
 const FOLDERS_MAX: usize = 16;
 
 forge_spec::described! {
-    /// The client's own paths. They are not compared for reuse, and are part of no result.
+    /// Paths on the machine that submitted the job, so that tasks can see their files at the same paths. They are not
+    /// compared when results are reused, and are not part of any result.
     #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
     pub struct ClientPaths {
-        /// The client's home folder. Tasks get an empty one there.
+        /// The home folder on the submitting machine. Tasks get an empty home folder at the same path.
         home: Option<String> = optional(path()),
-        /// Where tasks also see their inputs.
+        /// Input folders with their paths on the submitting machine. Tasks also see those inputs at these paths.
         folders: Vec<ClientFolder> = with_default(list(Type::Object(ClientFolder::fields()), 0..=FOLDERS_MAX), json!([])),
-        /// Where the client saves the outputs. `forge job retry` does the same.
+        /// The folder on the submitting machine in which the client saves the outputs. `forge job retry` saves them
+        /// there too.
         save: Option<String> = optional(path()),
-        /// Identifies the virtual environment from which all `packages` are pinned. Unverified calls may then run in one
-        /// that an agent has built with more of its packages.
+        /// Identifies the submitter's virtual environment, if all `packages` are pinned to the versions in it. Unless
+        /// the job is verified, an agent may then reuse an environment that it has built with more packages from the
+        /// same one.
         venv: Option<String> = optional(path()),
     }
 }
@@ -50,7 +54,8 @@ impl ClientPaths {
         optional(
             FIELD,
             Type::Object(ClientPaths::fields()),
-            "The paths on the client's machine. A sandbox with namespaces has the same ones, unless it needs them itself.",
+            "Paths on the machine that submits the job. If the agent's sandbox uses namespaces, tasks see their files \
+             at the same paths, except for paths that the sandbox needs for itself.",
         )
     }
 

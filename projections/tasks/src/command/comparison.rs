@@ -1,4 +1,4 @@
-//! Decides whether a task can have the result of an earlier job's task.
+//! Decides whether a task can reuse the result of an earlier job's task.
 //!
 //! Tasks are paired by their parameters. A pair then has to agree in all that its plans give the program, except for
 //! limits on memory and time, and modification times.
@@ -16,7 +16,7 @@ use forge_contract::adapter::{Blobs, Fault, TaskNeeds};
 use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
 use forge_spec::encoding::encode;
 
-/// Why a task has to run and, if an input has changed, its path.
+/// Why a task cannot reuse an earlier result and, if the reason is a changed input, that input's path.
 pub type Change = (TaskChange, Option<String>);
 
 /// Lists, for display, the properties that must match for a task of this spec to reuse an earlier result.
@@ -53,7 +53,8 @@ pub fn not_compared(spec: &Spec) -> Vec<String> {
     names
 }
 
-/// Names the sources of data that are expected to change, so that only the user can tell whether a result is current.
+/// Lists, for display, the external data that tasks can read: volumes, the submitter's folder and the network. The hub
+/// cannot see such data change, so only the user can tell whether an earlier result is still current.
 pub fn outside_data(options: &TaskOptions) -> Vec<String> {
     let volumes = options.volumes.iter().map(|volume| format!("the volume `{}`", volume.trim_end_matches(WRITABLE)));
     let mut names: Vec<String> = volumes.collect();
@@ -66,7 +67,8 @@ pub fn outside_data(options: &TaskOptions) -> Vec<String> {
     names
 }
 
-/// The tasks of one plan.
+/// The tasks of one planned job, or of one addition to an open job, loaded so that they can be compared with other
+/// tasks for reuse.
 pub struct Planned {
     program: Program,
     needs: TaskNeeds,
@@ -214,7 +216,8 @@ fn changed_inputs<'f>(new: &'f [InputFile], old: &'f [InputFile]) -> Vec<&'f Tre
         [other] if other.path() == file.path() => {
             file.is_writable == other.is_writable && contents(file) == contents(other)
         }
-        // Only an empty folder has an entry.
+        // The other list has files below this path. That matches only a folder entry, because a folder has an entry of
+        // its own only while it is empty.
         _ => file.entry.kind == EntryKind::Folder,
     };
     let mut changed = Vec::from_iter(new.iter().filter(|file| !is_among(file, old)).map(|file| &file.entry));

@@ -1,6 +1,7 @@
 //! The digest of what a job's tasks have produced, as `hub/docs/reference/results.md` specifies it.
 //!
-//! Agents hash the bytes as they pass, so the hub reads only rows, however large the outputs are.
+//! Agents hash the outputs as they upload them, so the hub reads only the tasks' small result records, however large
+//! the outputs are.
 
 use super::{TaskResult, TaskValue};
 use crate::python::record::{self, Status};
@@ -87,7 +88,8 @@ impl TaskValue {
     }
 }
 
-/// Returns the part of a result that is [compared](TaskResult::compared), with its digest.
+/// Returns the part of a task's result that verification [compares](TaskResult::compared) between agents, with its
+/// digest.
 pub(crate) fn product(policy: &TaskPolicy, task: ShardIndex, result: &[u8]) -> Product {
     let result = TaskResult::decode_or_failure(result).compared(policy.is_stdout_a_log);
     let digest = digest_of_product(task, &result);
@@ -103,7 +105,8 @@ fn digest_of_product(task: ShardIndex, result: &TaskResult) -> Digest {
     Digest::of(&encoding::encode(&(result.ending(), value, files, stdout, &result.fields)))
 }
 
-/// Hashes what identifies a program of some kind.
+/// Returns the ID by which the hub recognises the same program in different jobs. It is a hash of the job's kind and of
+/// `identity`, such as the command line or the function's name.
 pub(crate) fn program_id(kind: &str, identity: &impl Serialize) -> ProgramId {
     let Digest(hash) = Digest::of(&encoding::encode(&(kind, identity)));
     ProgramId(u64::from_le_bytes(*hash.first_chunk().expect("a digest has 32 bytes")))

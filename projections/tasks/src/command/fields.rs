@@ -61,7 +61,7 @@ pub(crate) fn folder() -> Type {
 }
 
 pub(crate) fn placeholders() -> Field {
-    let description = "The manifest may have placeholders.";
+    let description = "Allow placeholders in the manifest of input files. A placeholder stands for a file that was not uploaded: it appears in listings, but cannot be opened.";
     with_default("placeholders", Type::Boolean, false, description)
 }
 
@@ -84,7 +84,8 @@ pub(crate) fn environment_values() -> Field {
     optional(
         "env_values",
         Type::Blob,
-        "Set by the hub, which keeps the values of `env` out of its log and shows them only to the submitter.",
+        "A private blob with the values of `env`. The hub sets this field, to keep those values out of its log, and \
+         shows them only to the submitter.",
     )
 }
 
@@ -96,7 +97,7 @@ pub(crate) fn environment() -> Type {
 fn axis() -> Vec<Field> {
     let bound = || between(-(BOUND_MAX as f64), BOUND_MAX as f64);
     vec![
-        optional("name", name(), "The parameter that `values` or the range varies."),
+        optional("name", name(), "The name of the parameter that takes the `values`, or the integers of the range."),
         optional(
             "values",
             list(text(), 1..=VALUES_MAX),
@@ -125,7 +126,8 @@ pub fn describe() -> Kind {
             "each",
             list(Type::Object(axis()), 0..=AXES_MAX),
             json!([]),
-            "The axes of the grid of tasks, of which the last varies fastest. Without any, the job has one task.",
+            "The parameters to vary, as a list of axes. The job has one task for each combination of their values, and \
+             the last axis varies fastest. Without any axes, the job has one task.",
         ),
         optional(
             "inputs",
@@ -144,7 +146,9 @@ pub fn describe() -> Kind {
             "task_inputs",
             patterns(),
             json!([]),
-            "Paths with placeholders, such as `reads/{sample}.fq`, of the files or folders that each task gets on top of the shared ones. If they name any file of a job in `after`, tasks get no other file of that job.",
+            "Paths with placeholders, such as `reads/{sample}.fq`, of the files or folders that each task gets on top \
+             of the shared ones. If these paths name any output of an earlier job in `after`, tasks get only the named \
+             outputs of that job.",
         ),
         with_default(
             "outputs",
@@ -162,21 +166,31 @@ pub fn describe() -> Kind {
             "checkpoint",
             patterns(),
             json!([]),
-            "The files, folders or globs in which the program saves its state. If it exits with code 85, it is started again, on any agent, with these and with its outputs so far.",
+            "The files, folders or globs in which the program saves its state. If it exits with code 85, it is started \
+             again, on any agent, with these files and with its outputs so far.",
         ),
-        optional("cpus_from", name(), "A parameter with each task's number of CPUs, in place of the job's."),
-        optional("memory_from", name(), "A parameter with each task's memory, such as `4GiB`, in place of the job's."),
+        optional(
+            "cpus_from",
+            name(),
+            "The name of a parameter whose value is each task's number of CPUs. It overrides the job's number.",
+        ),
+        optional(
+            "memory_from",
+            name(),
+            "The name of a parameter whose value is each task's memory, such as `4GiB`. It overrides the job's memory.",
+        ),
         optional(
             "time_limit_from",
             name(),
-            "A parameter with each task's time limit, such as `90m`, in place of `time_limit`.",
+            "The name of a parameter whose value is each task's time limit, such as `90m`. It overrides `time_limit`.",
         ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
         environment_values(),
         optional(
             "packages",
             crate::python::fields::packages(),
-            "Python requirements, which each agent installs from wheels into a virtual environment. That comes first on the `PATH`.",
+            "Python requirements, which each agent installs from wheels into a virtual environment. That environment \
+             comes first on the `PATH`.",
         ),
         optional(
             "python",
@@ -187,15 +201,17 @@ pub fn describe() -> Kind {
             "speculate",
             Type::Boolean,
             false,
-            "The program has no side effects and always gives the same result, so a slow task may also be started on a second agent.",
+            "Declares that the program has no side effects and always gives the same result, so a slow task may also \
+             be started on a second agent.",
         ),
         with_default(
             "unnumbered",
             Type::Boolean,
             false,
-            "Tasks get no `FORGE_TASK` and `FORGE_SEED`, so their results can be reused under other task numbers.",
+            "Do not set the variables `FORGE_TASK` and `FORGE_SEED`. A later job can then reuse a task's result even \
+             if that task has a different number there.",
         ),
-        with_default("seed", Type::Seed, 0, "Determines each task's `{seed}`."),
+        with_default("seed", Type::Seed, 0, "The job's random seed, from which each task's own `{seed}` is derived."),
     ];
     fields.extend(TaskOptions::fields());
     Kind {

@@ -11,7 +11,7 @@ use core::ops::Range;
 use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of a table's columns in a name.
+/// Maximum number of a parameter table's columns that appear in the name of a task's output folder.
 const COLUMNS_MAX: usize = 4;
 /// Maximum number of rows that are checked for distinct folder names. A longer axis is assumed to have duplicates.
 const COMPARED_ROWS_MAX: u64 = 100_000;
@@ -70,7 +70,8 @@ impl Folders {
     }
 }
 
-/// Reduces a value to characters that mean nothing to a shell or a file system. A long one keeps its end, like a path.
+/// Makes a value safe for a folder's name, by replacing the characters that are special to a shell or a file system. A
+/// long value is cut to its end, which is the distinctive part of a path.
 fn word(value: &str) -> String {
     let safe = value.trim().trim_end_matches('.').replace(|c: char| !c.is_alphanumeric() && !"+-.".contains(c), "_");
     safe[safe.ceil_char_boundary(safe.len().saturating_sub(VALUE_BYTES_MAX))..].into()

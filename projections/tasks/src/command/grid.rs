@@ -1,4 +1,4 @@
-//! The grid of a job's tasks or of a sweep's jobs.
+//! The grid of parameter combinations from which a job's tasks, or a sweep's jobs, are generated.
 //!
 //! A spec is checked against its tables and input files for every task, in time linear in the lengths of the axes
 //! and in the number of paths of its task inputs.
@@ -30,7 +30,7 @@ const ROWS_PER_POLL: u64 = 4096;
 /// Maximum number of paths that a job's task inputs stand for. An input that spans several axes multiplies their lengths.
 const PATHS_MAX: u64 = 2_000_000;
 
-/// An axis together with its table.
+/// One axis of the grid of parameter combinations, together with its parsed table if it has one.
 struct Dimension<'a> {
     axis: &'a Axis,
     table: Option<&'a Table>,
@@ -53,7 +53,8 @@ impl Dimension<'_> {
         0..if matches!(self.axis, Axis::Range { .. }) { self.rows.min(2) } else { self.rows }
     }
 
-    /// Returns the words that locate a row, for the start of a message.
+    /// Returns a label such as `row 3` or `value 3` that tells the user, at the start of an error message, which entry
+    /// of the axis is meant.
     fn place(&self, row: u64) -> String {
         format!("{} {}", if self.table.is_some() { "row" } else { "value" }, row + 1)
     }
@@ -122,8 +123,8 @@ impl<'a> Grid<'a> {
         self.combination(index).map(|(_, value)| value).collect()
     }
 
-    /// Returns a stride and a count: these `parameters` stay the same for `stride` combinations, and repeat after `count`
-    /// strides.
+    /// Describes how the values of some `parameters` repeat over the grid's combinations, as `(stride, count)`. The
+    /// values stay the same for `stride` consecutive combinations, and the sequence repeats after `count` such strides.
     pub fn period(&self, parameters: impl Iterator<Item = usize>) -> (u64, u64) {
         let dimension_of =
             |parameter| self.dimensions.partition_point(|dimension| dimension.parameters.end <= parameter);
@@ -202,7 +203,8 @@ impl<'a> Grid<'a> {
     }
 }
 
-/// Returns the paths by which task inputs select any of the sorted `files`, each with whether all tasks name it.
+/// Returns the paths that the spec's `task_inputs` expand to and that match any of the sorted `files`. Each path is
+/// mapped to whether every task gets it.
 pub(super) fn named_paths(
     spec: &Spec,
     tables: &[Table],
@@ -226,8 +228,8 @@ pub(super) fn named_paths(
     Ok(named)
 }
 
-/// Merges the `trees` that earlier jobs provide. If the task inputs name any files in a tree, only those files are kept
-/// from it.
+/// Merges the output files of earlier jobs, one of the `trees` for each job, into this job's inputs. If the spec's
+/// `task_inputs` name any files of an earlier job, only those files are kept from that job.
 ///
 /// It skips what is invalid in the spec, which [`check`] reports.
 pub(super) fn select_provided(
@@ -346,7 +348,12 @@ fn check_command(spec: &Spec, grid: &Grid<'_>, faults: &mut Faults) {
 fn check_output_globs(spec: &Spec, grid: &Grid<'_>, first: &Values, faults: &mut Faults) {
     let pattern = |text: &String| OutputTemplate::parse(text, &grid.names).ok()?.pattern(first).ok();
     if let Some(glob) = spec.stdout.as_ref().and_then(pattern).filter(|pattern| pattern.is_glob()) {
-        faults.add("/spec/stdout", FailureCode::OutOfRange, format!("`{glob}` is a glob"), "name one file");
+        faults.add(
+            "/spec/stdout",
+            FailureCode::OutOfRange,
+            format!("`{glob}` is a glob, but `stdout` must be the path of a single file"),
+            "name one file",
+        );
     }
     if let Err(detail) = check_globs(&Vec::from_iter(spec.all_outputs().filter_map(pattern))) {
         faults.add(
@@ -386,7 +393,10 @@ impl Checker<'_> {
             faults.add("/spec/each", FailureCode::TooManyTasks, detail, "do more work in each task, or split the job");
         }
         if faults.is_empty() && !self.grid.is_bounded(&self.spec.task_inputs) {
-            let detail = format!("the tasks' own inputs exceed the limit of {} paths", grouped(PATHS_MAX));
+            let detail = format!(
+                "the inputs that differ between tasks (`task_inputs`) exceed the limit of {} paths in total",
+                grouped(PATHS_MAX)
+            );
             faults.add(
                 "/spec/task_inputs",
                 FailureCode::TooManyInputs,
@@ -396,7 +406,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns `None` once the hub has stopped the work.
+    /// Checks, once every `ROWS_PER_POLL` rows, whether the hub has cancelled this validation. If so, it adds a fault
+    /// and returns `None`.
     fn poll(&self, row: u64, faults: &mut Faults) -> Option<()> {
         let wanted = if row.is_multiple_of(ROWS_PER_POLL) { self.blobs.ensure_wanted() } else { Ok(()) };
         wanted.map_err(|fault| faults.add_file("/spec", fault.into())).ok()
@@ -426,7 +437,8 @@ impl Checker<'_> {
             faults.add(
                 "/spec/each",
                 FailureCode::OutOfRange,
-                "the tasks' resources change too often from one row to the next",
+                "the tasks' CPUs, memory or time limits change too often from one row of parameters to the next for \
+                 the hub to store them",
                 "round them to a few sizes and sort the table by those, or split the job",
             );
         }
@@ -443,7 +455,11 @@ impl Checker<'_> {
             self.poll(row, faults)?;
             let text = &dimension.row(row)[parameter - dimension.parameters.start];
             let Some(amount) = (need.parse)(text.trim()) else {
-                let detail = format!("{}: `{name}` is {:?}", dimension.place(row), excerpt(text));
+                let detail = format!(
+                    "{}: `{name}` is {:?}, which is not a valid value for this resource",
+                    dimension.place(row),
+                    excerpt(text)
+                );
                 faults.add(need.pointer, FailureCode::OutOfRange, detail, need.fix);
                 return None;
             };

@@ -10,25 +10,27 @@ use forge_spec::fields::Type;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// The entry of `env` that has the submitter's environment, and so keeps it private.
+/// The name of the entry of `env` that carries all of the submitter's environment variables, for a job that runs in the
+/// submitter's own folder. As a value of `env`, they are kept out of the log.
 ///
 /// Its value is a list of `NAME=VALUE`, separated by NUL bytes, compressed with zlib and encoded as Base64.
 pub const ENVIRONMENT: &str = "SUBMIT_ENVIRONMENT";
 
 forge_spec::described! {
-    /// Where a job runs in place, and for whom.
+    /// The folder and the user of a job that runs in place, which means directly in the submitter's own folder.
     #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
     pub struct InPlace {
-        /// The folder's absolute path, without links.
+        /// The absolute path of the folder in which the tasks run, without symbolic links.
         folder: String = required(path()),
-        /// Proves that an agent has the same folder. For `UID:INODE:OFFSET:TOKEN`, the file `.forge-disk-UID` in it has
-        /// that inode, and that token at that offset.
+        /// Lets an agent check that it sees the same folder as the submitter. The form is `UID:INODE:OFFSET:TOKEN`: the
+        /// file `.forge-disk-UID` in the folder must have that inode number, and must contain that token at that
+        /// offset.
         marker: String = required(marker()),
         /// The submitter's user ID.
         user: String = required(user()),
         /// The submitter's file mode creation mask.
         umask: u32 = required(Type::Integer(0..=0o777)),
-        /// The submitter's interpreter, which Python calls use.
+        /// The path of the submitter's Python interpreter, with which Python calls are run.
         python: Option<String> = optional(path()),
     }
 }
@@ -55,12 +57,14 @@ impl InPlace {
     }
 }
 
-/// A random token that a client has appended to a file in its folder.
+/// A random token that the client has appended to a file in the job's folder. An agent looks for it to check that it
+/// sees that very folder, and not a copy.
 ///
-/// A copy of the folder from before the submission lacks the token, and in a later one, the file has another inode.
+/// A copy of the folder from before the submission lacks the token, and in a later copy, the file has another inode.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Marker {
-    /// The client's Unix user. Each has a file, because several may submit from one folder.
+    /// The client's Unix user ID. Each user has a separate marker file, because several may submit jobs from one
+    /// folder.
     pub uid: u32,
     pub inode: u64,
     pub offset: u64,

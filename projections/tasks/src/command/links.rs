@@ -11,7 +11,8 @@ const HOPS_MAX: usize = 8;
 
 /// Replaces a link with the file that it points to, if one of the `named` paths selects the link without that file.
 ///
-/// `trees` has the number of each file's tree. The files must be sorted by path, and then by that number.
+/// `trees` says, for each file, which earlier job it came from, as an index. The files must be sorted by path, and then
+/// by that index.
 pub(super) fn copy_targets(files: &mut [InputFile], trees: &[usize], named: &BTreeMap<String, bool>) {
     for at in 0..files.len() {
         if let Some(entry) = replacement(at, files, trees, named) {

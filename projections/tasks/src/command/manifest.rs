@@ -91,7 +91,8 @@ impl TryFrom<Listed> for Parsed {
             (ListedType::Placeholder, None, Some(bytes), None) => EntryKind::Placeholder { bytes },
             _ => {
                 return Err(
-                    "a file has `digest` and `bytes`, a placeholder `bytes`, a link `target`, and a folder none",
+                    "the entry's fields do not match its `type`: a file needs `digest` and `bytes`, a placeholder only \
+                     `bytes`, a link only `target`, and a folder none of these",
                 );
             }
         };
@@ -166,17 +167,21 @@ impl InputFile {
             return Ok(());
         }
         let detail = format!(
-            "input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {blob_bytes}"
+            "input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {blob_bytes} bytes"
         );
         Err(FileFault::new(FailureCode::OutOfRange, detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
     }
 }
 
-/// Checks that a manifest has placeholders only if its spec says so, because agents are matched by the spec alone.
+/// Checks that a manifest has placeholders (entries for files that were not uploaded) only if the spec allows them.
+/// Agents are chosen by the spec alone, so the spec has to show that they need this feature.
 pub(crate) fn check_placeholders(files: &[InputFile], are_allowed: bool) -> Result<(), FileFault> {
     match files.iter().find(|file| file.entry.is_placeholder()) {
         Some(file) if !are_allowed => {
-            let detail = format!("the input `{}` is a placeholder", excerpt(file.path()));
+            let detail = format!(
+                "the input `{}` is a placeholder (a file that was not uploaded), which the spec does not allow",
+                excerpt(file.path())
+            );
             Err(FileFault::new(FailureCode::BadManifest, detail, "set `placeholders` in the spec"))
         }
         _ => Ok(()),

@@ -88,10 +88,12 @@ pub const KIND: &str = "command";
 pub const OUTPUT_BYTES_MAX: u64 = 1 << 40;
 /// Maximum number of blobs for a task's output files. An agent packs them so that this is enough.
 const OUTPUT_BLOBS_MAX: u64 = 40_000;
-/// Maximum size of a pack of other tasks' logs and outputs that an agent may upload under one task's lease.
+/// Maximum size of a pack that an agent may upload under one task's lease. A pack is a blob that combines the small
+/// logs and outputs of several tasks.
 pub const PACK_BYTES_MAX: u64 = 64 << 20;
 
-/// Returns what a task may upload: its outputs, its two logs and a pack.
+/// Returns how many bytes and blobs may be uploaded under one task's lease: its outputs, its two logs, and one blob
+/// that combines other tasks' small files.
 pub(crate) fn upload_limit(log_limit_bytes: u64, has_outputs: bool) -> UploadLimit {
     let (bytes, blobs) = if has_outputs { (OUTPUT_BYTES_MAX + TREE_BYTES_MAX, OUTPUT_BLOBS_MAX) } else { (0, 0) };
     UploadLimit { bytes: bytes + 2 * log_limit_bytes + PACK_BYTES_MAX, blobs: blobs + 3 }
@@ -133,7 +135,12 @@ impl Adapter for Command {
             parsed.options.check_not_in_place(&of_copies, &mut faults);
             if parsed.python.is_some() && parsed.packages.is_none() {
                 let fix = "add `packages`, which may be empty";
-                faults.add("/spec/python", FailureCode::NotApplicable, "`python` applies only to `packages`", fix);
+                faults.add(
+                    "/spec/python",
+                    FailureCode::NotApplicable,
+                    "`python` chooses the Python version for `packages`, which this job does not set",
+                    fix,
+                );
             }
         }
         let parsed = faults.finish(parsed)?;
@@ -269,7 +276,8 @@ impl TaskAdapter for Command {
 
     fn plan_with_files(&self, spec: &[u8], trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         if trees.iter().any(|files| !files.is_empty()) && parse_checked::<Spec>(spec).options.in_place.is_some() {
-            let detail = "a job that runs in place cannot get another job's files; save them into its folder";
+            let detail = "a job that runs in place cannot get another job's files as inputs; save those files into the \
+                folder in which it runs";
             return Err(Fault::new(FailureCode::NotApplicable, detail));
         }
         plan::plan(spec, trees, blobs)

@@ -10,7 +10,8 @@ pub(super) const NEEDS_BYTES_MAX: usize = 40 << 10;
 /// Maximum number of per-task input sizes stored in a plan. Beyond it, neighbouring rows share their mean size.
 pub(super) const SIZES_MAX: usize = 1024;
 
-/// How to read one column.
+/// How to read the amount of one resource, such as memory, from the values of a parameter. `pointer` and `fix` go into
+/// the error for an invalid value.
 pub(super) struct Need {
     pub pointer: &'static str,
     pub fix: &'static str,

@@ -21,7 +21,7 @@ const GRACE_PERIOD_MAX: DurationMs = DurationMs(600_000);
 pub const LOG_BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of [`TaskOptions::wheels`].
 const WHEELS_MAX: usize = 128;
-/// The memory of a task whose job requires none.
+/// The memory that each task gets if its job does not specify an amount.
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 
 forge_spec::described! {
@@ -37,35 +37,36 @@ forge_spec::described! {
         /// How long one task may run. For Python, it applies to each call. At most `30d`.
         #[serde(with = "duration")]
         time_limit: DurationMs = with_default(time_limit(), "1h"),
-        /// How long a task gets between SIGTERM and SIGKILL at the time limit, on cancellation (max 10 s without a
-        /// checkpoint) and when the agent shuts down. At most `10m`.
+        /// How long a task gets to exit between SIGTERM and SIGKILL. This applies at the time limit, when the agent
+        /// shuts down, and on cancellation, where a task without a checkpoint gets at most 10 s. At most `10m`.
         #[serde(with = "duration")]
         grace_period: DurationMs = with_default(grace_period(), "10s"),
         /// How many times a task that fails is run again.
         retries: u16 = with_default(Type::Integer(0..=20), 0),
         /// Stop the job once this many tasks have failed. By default, all tasks run.
         max_failures: Option<u64> = optional(Type::Integer(1..=TASKS_MAX)),
-        /// Run a task that is out of memory again with twice as much, up to this limit.
+        /// Retry a task that runs out of memory with twice as much memory, up to this limit.
         max_memory_bytes: Option<u64> = optional(Type::Integer(1..=1 << 50)) in "bytes",
         /// Allow network access. The job then runs only on agents whose owner allows it too.
         network: bool = with_default(Type::Boolean, false),
-        /// Environment variables that the agent's owner provides. The hub never sees their values, and logs mask them.
+        /// Names of secret environment variables that the agent's owner provides. The hub never sees their values, and
+        /// logs mask them.
         secrets: Vec<String> = with_default(list(super::fields::variable_name(), 0..=WORDS_MAX), json!([])),
-        /// Folders that the agent's owner offers; write NAME:rw to change one. Each appears in the task's folder under its
-        /// name, and at its own path.
+        /// Names of folders that the agent's owner offers to tasks; use NAME:rw for write access. Each appears in the
+        /// task's folder under its name, and also at its own path on the agent.
         volumes: Vec<String> = with_default(list(volume(), 0..=WORDS_MAX), json!([])),
-        /// Run in the submitter's own folder, with their environment. A task that may have started is repeated only
-        /// as `retries` and `max_memory_bytes` ask.
+        /// Run directly in the submitter's own folder, with their environment, on an agent that shares that disk. A
+        /// task that may have started is not run again, except as `retries` and `max_memory_bytes` allow.
         #[serde(skip_serializing_if = "Option::is_none")]
         in_place: Option<InPlace> = optional(Type::Object(InPlace::fields())),
         /// A container image, which takes the place of the agent's own software.
         image: Option<Software> = optional(Type::Object(Software::fields())),
-        /// A conda environment, which comes before the agent's own software.
+        /// A conda environment, whose programs take precedence over the agent's own software.
         conda: Option<Software> = optional(Type::Object(Software::fields())),
-        /// Wheels for some of the `packages`, which then have to include every dependency.
+        /// Prebuilt wheels for some of the `packages`. With wheels, `packages` has to list every dependency.
         #[serde(skip_serializing_if = "Option::is_none")]
         wheels: Option<Vec<Wheel>> = optional(list(Type::Object(Wheel::fields()), 1..=WHEELS_MAX)),
-        /// How much of a task's stdout, and stderr, is kept. The middle of a longer stream is omitted.
+        /// How much of a task's stdout is kept, and likewise of its stderr. The middle of a longer stream is omitted.
         log_limit_bytes: u64 = with_default(Type::Integer(1..=LOG_BYTES_MAX), 1 << 20) in "bytes",
     }
 }
@@ -134,7 +135,8 @@ impl TaskOptions {
         }
     }
 
-    /// Names an option through which a task can depend on its machine, or affect its own copies.
+    /// Names an option that keeps a task from being verified by running it again, or returns `None`. Such an option
+    /// lets the result depend on the machine, or lets one run of the task affect another.
     pub(crate) fn unrepeatable(&self) -> Option<&'static str> {
         if self.in_place.is_some() {
             Some("tasks that run in place")
@@ -183,15 +185,21 @@ impl TaskOptions {
         ];
         self.check_not_in_place(&of_sandboxes, faults);
         if self.in_place.is_some() && !env.contains_key(ENVIRONMENT) {
-            let detail = "the job runs in place, but these tasks have no environment";
-            faults.add("/spec/env", FailureCode::MissingField, detail, "submit them in place too");
+            let detail = "the job runs in place, but the spec of these tasks does not include the submitter's \
+                environment variables";
+            faults.add(
+                "/spec/env",
+                FailureCode::MissingField,
+                detail,
+                "submit these tasks in place too, so that the client includes the environment",
+            );
         }
         if has_packages && self.software().is_some() {
             faults.add(
                 "/spec/packages",
                 FailureCode::NotApplicable,
                 "`packages` cannot be added to an image or a conda environment",
-                "make them part of it",
+                "install the packages in that image or environment instead",
             );
         }
         if self.image.is_some() && self.conda.is_some() {
@@ -220,7 +228,7 @@ impl TaskOptions {
     pub(crate) fn check_not_in_place(&self, fields: &[(&str, bool)], faults: &mut Faults) {
         for (name, _) in fields.iter().filter(|(_, is_set)| *is_set && self.in_place.is_some()) {
             let detail = alloc::format!("`{name}` does not apply to a job that runs in place");
-            let fix = "remove it: each task runs once, with your own files and software";
+            let fix = "remove it: in place, each task runs once, directly with your own files and software";
             faults.add(alloc::format!("/spec/{name}"), FailureCode::NotApplicable, detail, fix);
         }
     }
@@ -236,12 +244,12 @@ impl TaskOptions {
         let fix = "tasks use a volume's files in place, so leave them out of the inputs and outputs";
         Err(forge_spec::faults::FileFault::new(
             FailureCode::PathCollision,
-            alloc::format!("`{path}` is in a volume"),
+            alloc::format!("`{path}` is in a volume, so it cannot be an input or an output"),
             fix,
         ))
     }
 
-    /// Returns the memory of a task whose job requires none.
+    /// Returns the memory that each task gets if its job does not specify an amount.
     pub(crate) fn default_memory_bytes(&self) -> u64 {
         MEMORY_BYTES_DEFAULT.min(self.max_memory_bytes.unwrap_or(u64::MAX))
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 const OUTPUTS: MemoryCause = MemoryCause { pointer: "/spec/outputs", fix: "write fewer output files" };
 
-/// The entries of a tree, sorted by path.
+/// The list of a task's output files, folders and links, sorted by path.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Outputs {
     /// The entries are stored in the result itself, which saves a small task an upload.
@@ -54,7 +54,8 @@ impl Outputs {
         }
     }
 
-    /// Returns the slices that the result itself names.
+    /// Returns the ranges of blobs that the task's result refers to directly: the files' contents if the list of
+    /// outputs is inline, and otherwise the stored list itself.
     pub(super) fn slices(&self) -> impl Iterator<Item = &Slice> {
         let (entries, tree) = match self {
             Outputs::Inline(entries) => (&entries[..], None),
@@ -88,8 +89,15 @@ impl Outputs {
         blobs.reserve(TREE_FACTOR * blobs.bytes(&digest)?.min(TREE_BYTES_MAX) + entry_bytes, OUTPUTS)?;
         let blob = blobs.whole(&digest, TREE_BYTES_MAX)?;
         let mut rest = &blob[..];
-        let invalid =
-            || Fault::new(FailureCode::BadTree, alloc::format!("blob {digest} is not a tree of {count} outputs"));
+        let invalid = || {
+            Fault::new(
+                FailureCode::BadTree,
+                alloc::format!(
+                    "blob {digest} does not contain a valid list of {count} output files, as the task's result says it \
+                     does"
+                ),
+            )
+        };
         let mut entries = Vec::new();
         for _ in 0..count {
             let (entry, after) = postcard::take_from_bytes(rest).map_err(|_| invalid())?;

@@ -1,6 +1,7 @@
 //! Validates a job's files, and writes the one blob from which agents and the REST API learn about its tasks.
 //!
-//! The blob has each table's text followed by the offsets of its rows, then any [bundles], and last the encoded program.
+//! The blob has each table's text followed by the offsets of its rows, then any [bundles], and last the encoded
+//! `Program`, which is the data that all of the job's tasks share.
 
 use super::fields::TASKS_MAX;
 use super::manifest::{self, FILES, InputFile};
@@ -134,7 +135,8 @@ fn check_table_bytes(bytes: u64) -> Result<(), Vec<SpecFault>> {
     if bytes <= TABLE_BYTES_MAX {
         return Ok(());
     }
-    let detail = format!("the tables have {bytes} bytes, which exceeds the limit of {} MiB", TABLE_BYTES_MAX >> 20);
+    let detail =
+        format!("the parameter tables have {bytes} bytes, which exceeds the limit of {} MiB", TABLE_BYTES_MAX >> 20);
     Err(vec![
         FileFault::new(FailureCode::BlobTooLarge, detail, "remove unused columns, or split the job").at("/spec/each"),
     ])

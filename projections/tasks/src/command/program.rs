@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 /// Maximum total size of a task's arguments and of the values in its `env`. Linux allows about twice as much.
 const ARGUMENTS_BYTES_MAX: usize = 1 << 20;
 
-/// The payload of a shard, in about 40 bytes.
+/// What the hub sends an agent for one task of a command job, in about 40 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Payload {
-    /// The encoded [`Program`]. It is the same for all tasks of a job, so it can be the key of a cache. Its blob also
-    /// holds the job's tables, and ends with it.
+    /// Where the encoded [`Program`] is stored. It is the same for all tasks of a job, so it can be the key of a cache.
+    /// Its blob holds the job's parameter tables first, and ends with the program.
     pub program: Slice,
     /// The task's 0-based position within the program.
     pub task: u32,
@@ -63,7 +63,10 @@ impl Stored {
 }
 
 pub(super) fn not_a_program(program: &Slice) -> Fault {
-    Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest))
+    Fault::new(
+        FailureCode::BadPayload,
+        format!("blob {} does not contain a valid description of the job's command and input files", program.digest),
+    )
 }
 
 /// What all tasks of a job have in common. Load it once per job.
@@ -101,7 +104,7 @@ pub struct Invocation {
     pub checkpoint: Vec<Pattern>,
     /// The files that the task had created or changed in its copy of a working directory by its last checkpoint.
     pub resumed_files: Vec<InputFile>,
-    /// The paths that it had deleted by then, one per line.
+    /// The paths that the task had deleted from its copy of a working directory by its last checkpoint, one per line.
     pub resumed_deletions: String,
 }
 
@@ -161,7 +164,9 @@ impl Program {
         let mut bytes_left = ARGUMENTS_BYTES_MAX;
         let mut render = |template: &Template| {
             let text = template.render(&values, bytes_left).ok_or_else(|| {
-                let detail = format!("the arguments exceed {ARGUMENTS_BYTES_MAX} bytes");
+                let detail = format!(
+                    "the task's arguments and environment variables together exceed {ARGUMENTS_BYTES_MAX} bytes"
+                );
                 Fault::new(FailureCode::ArgumentsTooLong, detail)
             })?;
             bytes_left -= text.len();
@@ -203,9 +208,10 @@ impl Program {
         })
     }
 
-    /// Returns the spec of a job that has only the task at `position`, and needs no blobs but its software.
+    /// Returns a spec that describes only the task at `position`, with that task's parameters written into it.
     ///
-    /// Given the same inputs and the same number, that task has the same [`Program::invocation`].
+    /// The spec refers to no blobs apart from the job's software, so the caller has to supply the input files. If the
+    /// caller also uses the original task's number, the task gets the same [`Program::invocation`] as in its job.
     ///
     /// # Errors
     /// Any error from `blobs`.

@@ -1,4 +1,5 @@
-//! The result document of a `command` job. It only identifies the results, which are the rows of the tasks.
+//! The result document of a `command` job. It only identifies the results by a digest. The results themselves are
+//! stored with each task.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -25,7 +26,7 @@ impl Document for CommandResult {
     fn fields() -> Vec<Field> {
         let description =
             "Number of tasks, all of which succeeded. `GET /v1/jobs/{id}/tasks` has their results and files.";
-        let contents = "The digest of their output files and their stdout.";
+        let contents = "The digest of all tasks' output files and stdout.";
         vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 

@@ -24,12 +24,12 @@ pub const NAME_BYTES_MAX: usize = 1024;
 pub const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 forge_spec::described! {
-    /// An image or a conda environment that has been resolved.
+    /// A container image or a conda environment that the client has resolved to a fixed list of archives, and uploaded.
     #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
     pub struct Software {
         /// For display: an image's reference and digest, or the conda packages that were asked for.
         name: String = required(name()),
-        /// Only agents with this processor run the job.
+        /// The CPU architecture that the software is built for. Only agents with this architecture run the job.
         architecture: String = required(Type::Enum(&["amd64", "arm64"])),
         /// An image's OCI configuration, or an explicit conda list that names each archive.
         config: Digest = required(Type::Blob),
@@ -42,7 +42,7 @@ forge_spec::described! {
     /// A wheel that the client has built, because its package has none on the index.
     #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
     pub struct Wheel {
-        /// The requirement in `packages` that it satisfies, without its marker.
+        /// The entry of `packages` that this wheel satisfies, without its environment marker.
         requirement: String = required(crate::python::fields::requirement()),
         /// The file's name.
         name: String = required(formatted("the name of a wheel", "a-1-py3-none-any.whl", json!({"maxLength": 255}), is_wheel_name)),
@@ -89,11 +89,13 @@ impl Format {
     }
 }
 
-/// Describes the agents that have a [`Format::capability`]. Returns `None` for any other software.
+/// Describes, for an error message, the kind of agent that a job needs if it requires this [`Format::capability`].
+/// Returns `None` for any other software.
 pub fn describe_agent(capability: &str) -> Option<String> {
     match capability.split_once('-').filter(|(_, architecture)| matches!(*architecture, "amd64" | "arm64"))? {
         ("oci", architecture) => Some(format!(
-            "an {architecture} agent that may create user namespaces and has no launcher, or use conda packages instead of an image"
+            "an {architecture} agent that may create user namespaces and has no launcher (a prefix for its commands), \
+             or use conda packages instead of an image"
         )),
         ("conda", architecture) => Some(format!("an {architecture} agent that has micromamba on its PATH")),
         _ => None,

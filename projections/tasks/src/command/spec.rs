@@ -12,9 +12,9 @@ use forge_spec::faults::Faults;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The environment variable that has the launcher of a batch script.
+/// The environment variable that holds the shell code which starts a Slurm-style batch script.
 pub const BATCH_LAUNCHER: &str = "SBATCH_LAUNCH";
-/// The environment variable that has the text of a batch script.
+/// The environment variable that holds the text of a Slurm-style batch script.
 pub const BATCH_SCRIPT: &str = "SBATCH_SCRIPT";
 
 /// What to run, and for which parameters. `hub/docs/reference/jobs.md` describes the fields.
@@ -28,7 +28,7 @@ pub struct Spec {
     /// Whether the inputs are each task's private, writable copy, in which every change is an output.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub workdir: bool,
-    /// Whether the manifest may have placeholders.
+    /// Whether the manifest may have placeholders, which stand for files that were not uploaded.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub placeholders: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,8 +98,9 @@ impl Spec {
         Some(spec)
     }
 
-    /// Makes an unknown `{name}` in the command or a variable literal, if there are no parameters that it could be a
-    /// misspelling of. It is escaped here because agents reject unknown placeholders.
+    /// If the job has no parameters, escapes each unknown `{name}` in the command and the environment variables, so
+    /// that it reaches the program literally. Without parameters it cannot be a misspelled placeholder, and agents
+    /// would reject it unescaped.
     pub fn escape_literal_braces(&mut self) {
         if self.each.is_empty() {
             for text in self.argv.iter_mut().chain(self.env.values_mut()) {
@@ -165,7 +166,8 @@ fn complete_axis(axis: &mut Value, axis_index: usize, faults: &mut Faults) -> Op
         [true, true, false, false, false, false] | [false, false, false, false, false, true] => return Some(()),
         [true, false, true, true, _, false] => {}
         _ => {
-            let detail = "an axis has either `name` and `values`, or `name`, `from` and `to`, or only `table`";
+            let detail = "an axis of parameters must have either `name` and `values`, or `name`, `from` and `to`, or \
+                only `table`";
             faults.add(
                 pointer,
                 FailureCode::BadAxis,

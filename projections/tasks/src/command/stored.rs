@@ -1,6 +1,7 @@
 //! Checks the digests in a task's result against the bytes that its agent has stored.
 //!
-//! Copies are compared by their digests, so an agent could otherwise report the right ones and store anything.
+//! Verification compares different agents' results only by their digests, so without this check an agent could report
+//! the right digests and store anything.
 
 use super::{CallHasher, CallSum, CallSums, EntryKind, Slice, TaskResult, TaskValue, tree_digest};
 use crate::python::BATCH_SIZE_MAX;
@@ -45,7 +46,8 @@ pub fn check_stored(task: ShardIndex, result: &TaskResult, blobs: &dyn Blobs) ->
     }
 }
 
-/// Returns whether a value has the records of calls with these `sums`, followed only by those that can end a batch.
+/// Returns whether the stored return values of a batch of Python calls, which starts with task `first`, match the hash
+/// `sums` that the agent has reported. Unless the batch `has_succeeded`, one record of a failed call may follow them.
 fn check_value(
     first: ShardIndex,
     value: Slice,
@@ -79,7 +81,8 @@ fn hash_of_pickle(task: ShardIndex, pickle: Slice, blobs: &dyn Blobs) -> Result<
     Ok(hasher.finish())
 }
 
-/// Returns the status and the place of the contents of each record, or `None` if they are malformed or too many.
+/// Returns the status and the location of each Python call's record in a stored value, or `None` if the records are
+/// malformed or too many.
 fn locate_records(mut rest: Slice, blobs: &dyn Blobs) -> Result<Option<Vec<(u8, Slice)>>, Fault> {
     let mut records = Vec::new();
     while rest.bytes > 0 {

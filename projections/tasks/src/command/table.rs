@@ -18,7 +18,7 @@ pub const TABLE_BYTES_MAX: u64 = 128 << 20;
 const ROW_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of fields in a row, including those of empty columns.
 const FIELDS_MAX: usize = 1024;
-/// The name of a first column that has none, such as the index of a pandas data frame.
+/// The parameter name for a table's first column if that has no heading, such as the index of a pandas data frame.
 const INDEX: &str = "index";
 /// Separates the values of a stored row. No argument of a program can contain it.
 pub(super) const SEPARATOR: char = '\0';
@@ -250,7 +250,7 @@ impl<'t> Records<'t> {
         // silently merge the following rows into one field.
         let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));
         if fields.iter().any(|field| field.contains(['\r', '\n']) && !is_quoted(field)) {
-            let fix = "close the quote, and write a quote inside a value as two";
+            let fix = "add the closing quote, and write a quote inside a value as two quotes";
             return Err(fault(line, FailureCode::UnclosedQuote, "a quoted value is not closed", fix));
         }
         Ok(Some((line, fields)))

@@ -1,4 +1,4 @@
-//! The tasks of one plan as part of their job's table. An open job has a plan for each addition.
+//! The tasks of one plan, seen as part of their whole job. An open job has one plan for each addition of tasks.
 
 use super::Pattern;
 use super::tasks::Tasks;
@@ -65,7 +65,8 @@ impl TaskList {
         Ok(values)
     }
 
-    /// Returns the [`Tasks::saved_paths`] for a client, where a task's folder is named after its parameters.
+    /// Returns the paths at which a client saves a task's outputs (see [`Tasks::saved_paths`]). The task's own folder
+    /// is named after its parameters.
     pub fn saved_paths(&self, task: u32, values: &[String], outputs: &[TreeEntry]) -> Vec<String> {
         let own = self.own_values(values);
         self.tasks.saved_paths(task, &own, &self.tasks.folder(task, &own), outputs)

@@ -17,9 +17,11 @@ use serde_json::{Map, Value};
 pub const FIELDS_BYTES_MAX: usize = 4096;
 /// Maximum size of a [`TaskValue::Inline`].
 pub const INLINE_VALUE_BYTES_MAX: usize = 256;
-/// The last call of a batch has measurements of its own if it took longer than this.
+/// If the last Python call of a batch took longer than this, it is recorded separately, with its own measurements.
+/// Otherwise it can share one record with the batch's earlier calls.
 const SHARED_ROW_MS_MAX: u64 = 100;
-/// Maximum nesting of the fields. JSON parsers limit the depth of the responses that contain them.
+/// Maximum nesting depth of the JSON object that a task prints as its last line (its fields). JSON parsers limit the
+/// depth of the responses that contain that object.
 const FIELDS_DEPTH_MAX: usize = 32;
 
 /// What was kept of stdout or stderr.
@@ -44,7 +46,7 @@ impl Log {
 /// What the calls of a Python task have produced: a [`record`](crate::python::record) for each.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskValue {
-    /// At most [`INLINE_VALUE_BYTES_MAX`].
+    /// The records themselves, which total at most [`INLINE_VALUE_BYTES_MAX`] bytes.
     Inline(Vec<u8>),
     Stored(Slice, CallSums),
 }
@@ -95,7 +97,7 @@ pub enum Outcome {
     /// This output is a special file or a link that cannot be kept, its name is not a safe path, or it was still being
     /// written.
     UnsafeOutput(String),
-    /// The outputs exceed the limits of a tree. Those that fit are kept.
+    /// The outputs exceed the limits on the number or the size of a task's output files. Those that fit are kept.
     TooManyOutputs,
     /// A Python function raised an exception, with this type and message: `ValueError: …`.
     Raised(String),
@@ -176,7 +178,7 @@ impl Default for Outcome {
     }
 }
 
-/// The result of a task's shard. A program that fails has one too.
+/// What an agent reports about a task whose program has run, whether it succeeded or failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TaskResult {
     pub outcome: Outcome,
@@ -185,11 +187,11 @@ pub struct TaskResult {
     pub cpu_ms: u64,
     /// The highest memory use that the agent measured, or 0 if the task ended before the first measurement.
     pub peak_memory_bytes: u64,
-    /// 0 if there was no limit.
+    /// The task's memory limit, or 0 if there was none.
     pub memory_limit_bytes: u64,
-    /// A JSON object, from [`fields_of`].
+    /// The JSON object that the program printed as its last line of stdout, if any. See [`fields_of`].
     pub fields: Option<String>,
-    /// `None` if the program wrote nothing.
+    /// What was kept of the program's stdout, or `None` if it wrote nothing there.
     pub stdout: Option<Log>,
     pub stderr: Option<Log>,
     pub outputs: Outputs,
@@ -201,13 +203,15 @@ pub struct TaskResult {
     pub discarded: Discarded,
     /// The checkpoint that a program has saved when it was stopped at its time limit.
     pub final_checkpoint: Option<Digest>,
-    /// The digest of what a verified command has kept of a truncated stdout, whose own digest the hub cannot check.
+    /// For a verified command whose stdout was truncated, the digest of the part that was kept. The hub can check this
+    /// digest, but not that of the whole stream.
     #[serde(deserialize_with = "extensible::appended")]
     pub kept_stdout: Option<Digest>,
     /// The files that the task has deleted from its copy of the working directory.
     #[serde(deserialize_with = "extensible::appended")]
     pub deleted: Discarded,
-    /// Set by the hub if verification has not compared stdout, which then is no part of what the task has produced.
+    /// Whether stdout counts only as a log, and not as part of the task's product. The hub sets this if verification
+    /// has not compared stdout.
     #[serde(deserialize_with = "extensible::appended")]
     pub is_stdout_a_log: bool,
 }
@@ -217,13 +221,14 @@ pub struct TaskResult {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EarlierCalls {
     pub count: u16,
-    /// The earlier calls' share of the result's duration and (below) of its value.
+    /// How much of the result's duration belongs to the earlier calls. `value_bytes` is their part of its value.
     pub duration_ms: u64,
     pub value_bytes: u64,
 }
 
-/// Splits a batch's result into one outcome for its [`EarlierCalls`] and one for its last call, unless they can share a
-/// row of the task table.
+/// Converts an encoded result to the outcomes that the hub records. A batch of Python calls gets one outcome for its
+/// [`EarlierCalls`] and one for its last call if that call failed, was slow or wrote a log. Any other result gets a
+/// single outcome.
 pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     let whole = TaskResult::decode_or_failure(bytes);
     let earlier = whole.earlier.unwrap_or_default();
@@ -254,7 +259,8 @@ pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     alloc::vec![outcome(earlier.count.into(), &first, first.encode().into()), outcome(1, &last, last.encode().into())]
 }
 
-/// Moves the slices of an attachment to where it is stored, or drops what they hold if it is not.
+/// Updates a result whose small logs and files the agent sent along with it, so that it refers to the blob in which the
+/// hub has stored them. If the hub has refused to store them, the result loses them and reports that instead.
 pub(super) fn place(bytes: &[u8], place: Place) -> Vec<u8> {
     let mut result = TaskResult::decode_or_failure(bytes);
     let Place::Packed { pack, offset } = place else {
@@ -284,9 +290,10 @@ impl TaskResult {
         TaskResult::decode(bytes).unwrap_or_else(|| TaskResult { outcome: Outcome::NoReturn, ..TaskResult::default() })
     }
 
-    /// Returns what verification compares, with the measurements and the logs.
+    /// Returns the result reduced to what verification compares between agents, plus the measurements and the logs.
     ///
-    /// Of a failure, that is only its [`TaskResult::ending`]: what the program had written by then is a matter of chance.
+    /// For a failure, only the [`TaskResult::ending`] is compared, because what the program had written by then is a
+    /// matter of chance.
     pub fn compared(self, is_stdout_a_log: bool) -> TaskResult {
         if self.outcome.is_success() {
             return TaskResult { is_stdout_a_log, ..self };
@@ -295,7 +302,8 @@ impl TaskResult {
         TaskResult { is_stdout_a_log: true, final_checkpoint: None, ..self.without_products(outcome) }
     }
 
-    /// Says how the program has ended, such as `signal 11`, without details that can differ between its copies.
+    /// Says how the program has ended, such as `signal 11`, without details that can differ between runs on different
+    /// agents.
     pub fn ending(&self) -> String {
         match &self.outcome {
             Outcome::Exited(0) if self.value.is_some() => "returned".into(),
@@ -332,7 +340,8 @@ impl TaskResult {
         TaskResult { stdout: None, stderr: None, ..self.without_products(outcome) }
     }
 
-    /// Returns whether a valid result names all of an attachment with this digest and size, and no other blob.
+    /// Returns whether the result refers to exactly the bytes that the agent sent along with it (its attachment), which
+    /// have this digest and size, and to no other blob. The result must have been validated.
     pub fn describes_attachment(&self, digest: Digest, bytes: u64) -> bool {
         let is_inside = |slice: &Slice| slice.digest == digest && slice.offset + slice.bytes <= bytes;
         matches!(self.outputs, Outputs::Inline(_))
@@ -369,7 +378,8 @@ impl TaskResult {
         }
     }
 
-    /// Returns what a command has printed, if anything. Python calls have nothing of their own: a batch shares one log.
+    /// Returns a command's stdout, if it wrote any. Returns `None` for Python calls, because all calls of a batch share
+    /// one log.
     pub(super) fn command_stdout(&self) -> Option<Log> {
         if self.value.is_some() { None } else { self.stdout }
     }
@@ -389,7 +399,8 @@ impl TaskResult {
         Some(self.peak_memory_bytes).filter(|bytes| *bytes > 0)
     }
 
-    /// Returns the parsed fields, which are empty if there are none.
+    /// Returns the JSON object that the program printed as its last line of stdout, or an empty object if there is
+    /// none.
     pub fn parsed_fields(&self) -> Map<String, Value> {
         self.fields.as_deref().and_then(parse_fields).unwrap_or_default()
     }

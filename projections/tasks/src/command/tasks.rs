@@ -38,7 +38,8 @@ pub(super) fn coordinates(index: u64, lengths: impl Iterator<Item = u64> + Clone
     })
 }
 
-/// What planning has learned from the spec's files.
+/// What planning has learned from a job's parameter tables and input files: the parameters, the lengths of the axes,
+/// how outputs are named, and each task's resources.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Layout {
     pub parameters: Vec<Parameter>,
@@ -77,7 +78,8 @@ impl PlanBody {
     }
 }
 
-/// The start of a plan's body, which is all that most shards need of it. The [`Layout`] follows.
+/// The fixed fields at the start of a plan's encoded body, which can be decoded without the [`Layout`] that follows.
+/// Most uses of a plan need only these fields.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct PlanHead {
     /// The encoded program, in the job's blob.
@@ -113,7 +115,8 @@ pub(crate) fn task_seed(job_seed: u64, task: u32) -> u32 {
     seed
 }
 
-/// The tasks of one plan. Only the parameters that come from a table need [`Blobs`], which reads just their row.
+/// The tasks of one plan, with their parameters and output patterns. Only parameters that come from a table need
+/// [`Blobs`], and only the task's own row is then read.
 #[derive(Clone, Debug)]
 pub struct Tasks {
     spec: Spec,
@@ -168,7 +171,8 @@ impl Tasks {
         self.patterns(&self.placeholders(task, parameters)).unwrap_or_default()
     }
 
-    /// Returns the tasks as part of an open job, whose other tasks can have the same outputs.
+    /// Adapts the tasks to being part of an open job, whose other tasks may have the same parameters and output paths.
+    /// Their output folders are numbered, so that saved files do not collide.
     pub(super) fn among_others(mut self) -> Tasks {
         self.layout.folders.are_numbered = true;
         for (output, is_distinct) in self.outputs.iter().zip(&mut self.layout.is_distinct) {
@@ -278,7 +282,11 @@ impl Tasks {
         for entry in &entries {
             blobs.ensure_wanted()?;
             if !self.spec.workdir && !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
-                let detail = format!("the checkpoint has the undeclared file {:?}", excerpt(&entry.path));
+                let detail = format!(
+                    "the checkpoint has the undeclared file {:?}, which matches neither the job's outputs nor its \
+                     checkpoint paths",
+                    excerpt(&entry.path)
+                );
                 return Err(Fault::new(FailureCode::BadCheckpoint, detail));
             }
         }

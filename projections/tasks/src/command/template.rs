@@ -146,7 +146,7 @@ impl Template {
     }
 }
 
-/// Returns the template that stands for exactly this text.
+/// Doubles the braces in `text`, so that none of it is taken for a placeholder and the program gets exactly this text.
 ///
 /// # Examples
 /// ```
@@ -168,7 +168,8 @@ pub fn escape_braces(text: &str) -> String {
     escaped
 }
 
-/// Doubles the braces of each placeholder that a job without parameters does not know.
+/// For a job without parameters, doubles the braces of each unknown placeholder in `text`, so that it reaches the
+/// program literally.
 pub(super) fn escape_unknown(text: &str) -> String {
     let mut escaped = String::new();
     let mut copied_bytes = 0;
@@ -199,7 +200,9 @@ fn placeholder(inner: &str, names: &[String]) -> Result<Option<Part>, Unknown> {
         let is_known = matches!(word, "task" | "seed") || names.iter().any(|name| name == word);
         if is_known && !is_code {
             return unknown(format!(
-                "a placeholder takes only `.stem`, `.name` or `.dir`, so give `{word}` its values as the program needs them, such as 0001; for literal braces, write `{{{{{inner}}}}}`"
+                "a placeholder takes only `.stem`, `.name` or `.dir`, and no format or expression, so list the values \
+                 of `{word}` exactly as the program needs them, such as 0001; for literal braces, write \
+                 `{{{{{inner}}}}}`"
             ));
         }
         // A column's heading, such as `learning rate`, must not silently reach the program in braces.

@@ -12,7 +12,8 @@ use forge_spec::faults::{FileFault, excerpt};
 pub const TREE_ENTRIES_MAX: usize = 100_000;
 /// Maximum size of an encoded tree.
 pub const TREE_BYTES_MAX: u64 = 48 << 20;
-/// Memory per byte of an encoded tree, for those bytes, its entries and another encoding.
+/// Estimated memory needed per byte of an encoded list of files. It covers the encoded bytes, the decoded entries and a
+/// second encoding.
 pub(super) const TREE_FACTOR: u64 = 6;
 
 /// Checks that all entries can be created in one folder, and that none leads out of it. They must be sorted by path.
@@ -27,7 +28,7 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
         if folder_count > TREE_ENTRIES_MAX {
             return Err(FileFault::new(
                 FailureCode::BadManifest,
-                format!("the files are in more than {TREE_ENTRIES_MAX} folders"),
+                format!("the files are in more than {TREE_ENTRIES_MAX} folders, which is the limit"),
                 "put them into an archive",
             ));
         }
@@ -61,7 +62,8 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
 
 /// Combines what tasks have changed in their copies of a working directory. Each entry comes with its task's number.
 ///
-/// An entry on which the tasks agree appears once. Otherwise each version goes into a folder named after that number.
+/// A path that is identical in all tasks that have it appears once. Otherwise each task's version goes into a folder
+/// named after that task's number.
 pub fn merge_changes(mut changes: Vec<(u32, TreeEntry)>) -> Vec<TreeEntry> {
     changes.sort_by(|(_, a), (_, b)| a.path.cmp(&b.path));
     let mut merged = Vec::new();

@@ -28,7 +28,7 @@ pub struct Discarded {
 }
 
 impl Discarded {
-    /// Names these files or, if they are too many, the outermost folders that they are in.
+    /// Returns a list of these paths or, if there are too many to list, of the top-level folders that contain them.
     pub fn of(paths: &[String]) -> Discarded {
         let names = paths.iter().map(|path| match path.find('/') {
             Some(slash) if paths.len() > NAMES_MAX => &path[..=slash],

@@ -29,6 +29,13 @@ pub fn reveal(env: &mut BTreeMap<String, String>, values: Option<Digest>, blobs:
     let Some(digest) = values else { return Ok(()) };
     let stored: Option<Variables> = encoding::decode(&blobs.whole(&digest, INLINE_BYTES_MAX as u64)?);
     let stored = stored.filter(|stored| stored.env.keys().eq(env.keys()));
-    *env = stored.ok_or_else(|| Fault::new(FailureCode::BadPayload, "`env_values` does not match `env`"))?.env;
+    *env = stored
+        .ok_or_else(|| {
+            Fault::new(
+                FailureCode::BadPayload,
+                "the blob `env_values` does not hold the values of exactly the variables in the spec's `env`",
+            )
+        })?
+        .env;
     Ok(())
 }

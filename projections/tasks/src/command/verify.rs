@@ -8,17 +8,20 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
 
-/// The result cannot be decoded, or its stored tree is not the one that it describes.
+/// The check that fails if a task's result cannot be decoded, or its stored list of outputs is not the one that the
+/// result describes.
 pub const CHECK_DECODE: u32 = 1 << 0;
 /// A log, a name, an inline value or the list of outputs exceeds its limit.
 pub const CHECK_SIZE: u32 = 1 << 1;
-/// The fields are not a JSON object within the limits.
+/// The check that fails if the result's `fields` (the last line of stdout) are not a JSON object within the limits on
+/// size and depth.
 pub const CHECK_FIELDS: u32 = 1 << 2;
 /// An output's path is unsafe, or collides with another.
 pub const CHECK_PATH: u32 = 1 << 3;
 /// An output matches none of the task's patterns, or a command claims a value or an outcome of a Python call.
 pub const CHECK_UNDECLARED: u32 = 1 << 4;
-/// A slice is not inside its blob, or overlaps another, or its bytes do not have the digest that is claimed.
+/// The check that fails if a byte range that the result refers to is not inside its blob, overlaps another range, or
+/// does not have the claimed digest.
 pub const CHECK_SLICE: u32 = 1 << 5;
 /// A task claims to have succeeded without a required output, or a value's records do not match its calls.
 pub const CHECK_INCOMPLETE: u32 = 1 << 6;
@@ -92,7 +95,8 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
     if let Outputs::Inline(entries) = &result.outputs { check_tree(entries) } else { 0 }
 }
 
-/// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
+/// Checks that the byte ranges in a result lie within their blobs, and that its outputs match this task's own output
+/// patterns. Returns a bit mask of the failed checks.
 ///
 /// If the task has succeeded, each of the first `required_count` patterns must match an output.
 /// A task that `has_workdir` may have any output.

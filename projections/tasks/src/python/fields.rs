@@ -70,7 +70,7 @@ pub(crate) fn requirement() -> Type {
 fn source() -> Type {
     let keywords = json!({"minLength": 4, "maxLength": INLINE_BYTES_MAX.div_ceil(3) * 4});
     let base64 = formatted("padded base64 for at most 8 KiB; upload more as a blob", "gAVOLg==", keywords, is_inline);
-    let inline = required("base64", base64, "The bytes themselves, if there are at most 8 KiB.");
+    let inline = required("base64", base64, "The data itself, encoded as Base64, if it is at most 8 KiB.");
     Type::AnyOf(vec![Type::Blob, Type::Object(vec![inline])])
 }
 
@@ -91,7 +91,8 @@ pub fn describe() -> Kind {
         required(
             "python",
             version(),
-            "The version of Python that made the pickles. Only agents that have it run the job.",
+            "The version of Python with which the function and its arguments were pickled. Only agents that have this \
+             version run the job.",
         ),
         optional(
             "packages",
@@ -111,17 +112,24 @@ pub fn describe() -> Kind {
         optional(
             "cwd",
             folder(),
-            "The folder within `modules` in which calls run if there is no `workdir`. By default, that is its root.",
+            "The folder within `modules` in which calls run if there is no `workdir`. The default is the root of \
+             `modules`.",
         ),
         command::placeholders(),
         ClientPaths::field(),
         required("function", source(), "A pickle of a callable that takes one argument."),
-        required("items", source(), "The pickled argument of each call, after an index."),
+        required(
+            "items",
+            source(),
+            "The pickled argument of each call, preceded by an index: the number of items and then one more offset \
+             than that, all as little-endian 64-bit integers.",
+        ),
         with_default(
             "batch_size",
             Type::Integer(1..=BATCH_SIZE_MAX),
             1,
-            "The most calls that go to a worker together, once they have proved to be short. Each has its own outcome.",
+            "The maximum number of calls that are sent to a worker process together, once calls have proved to be \
+             short. Each call still has its own outcome.",
         ),
         with_default(
             "objects",
@@ -133,7 +141,8 @@ pub fn describe() -> Kind {
             "argument_jobs",
             list(job(), 0..=OBJECTS_MAX),
             json!([]),
-            "Python jobs whose values the function can read. List those that have not succeeded yet in `after` too.",
+            "Python jobs whose return values the function can read. If one of these jobs has not succeeded yet, list \
+             it in `after` too.",
         ),
         with_default(
             "outputs",
@@ -147,16 +156,22 @@ pub fn describe() -> Kind {
             json!([]),
             "Like `outputs`, but a call need not produce them.",
         ),
-        optional("calls_per_worker", Type::Integer(1..=ITEMS_MAX), "Replace a worker after this many calls."),
+        optional("calls_per_worker", Type::Integer(1..=ITEMS_MAX), "Restart a worker process after this many calls."),
         optional(
             "worker_group",
             worker_group(),
-            "Only calls with the same group and API key share workers. The `forge_hub` package uses one group for each process, and one for each executor.",
+            "A name that limits the reuse of worker processes: only calls with the same group and API key share a \
+             worker. The `forge_hub` package uses one group for each process, and one for each executor.",
         ),
         optional("name", name(), "The function's name, for display."),
         with_default("env", command::environment(), json!({}), "Environment variables."),
         command::environment_values(),
-        with_default("seed", Type::Seed, 0, "Determines each call's `FORGE_SEED`."),
+        with_default(
+            "seed",
+            Type::Seed,
+            0,
+            "The job's random seed, from which each call's own `FORGE_SEED` is derived.",
+        ),
     ];
     Kind {
         name: super::KIND,

@@ -1,4 +1,5 @@
-//! The items of a job: their count, `count + 1` offsets from the end of this index, and then one pickle for each.
+//! The encoding of a Python job's items, which are the arguments of its calls: their count, then `count + 1` offsets
+//! from the end of this index, and then one pickle for each item.
 //!
 //! All numbers are little-endian `u64`s.
 
@@ -29,7 +30,9 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
     let size = items.bytes(blobs)?;
     let mut count_bytes = [0; 8];
     if size < 8 {
-        return Err(invalid(format!("the items have {size} bytes, which is too short for their count")));
+        return Err(invalid(format!(
+            "`items` has {size} bytes, which is too short for the 8-byte count that it must start with"
+        )));
     }
     items.read(0, &mut count_bytes, blobs)?;
     match u64::from_le_bytes(count_bytes) {
@@ -39,7 +42,7 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
             Err(FileFault::new(FailureCode::TooManyItems, detail, "split the job, or do more work in each call"))
         }
         count if index_bytes(count as u32) > size => {
-            Err(invalid(format!("the items have {size} bytes, which is too short for the offsets of {count}")))
+            Err(invalid(format!("`items` has {size} bytes, which is too short for the offsets of {count} items")))
         }
         count => Ok(count as u32),
     }
@@ -80,7 +83,9 @@ pub(super) fn ranges(
     count: u32,
     blobs: &dyn Blobs,
 ) -> Result<Vec<Range<u64>>, FileFault> {
-    let outside = || invalid(format!("the batch that starts with item {} is outside the items", batch.start));
+    let outside = || {
+        invalid(format!("the batch of calls that starts with item {} lies outside the data in `items`", batch.start))
+    };
     if batch.is_empty() {
         return Err(outside());
     }

@@ -45,14 +45,16 @@ use serde_json::Value;
 pub const KIND: &str = "python";
 /// The software that an agent declares if it can build an environment with a job's `packages`.
 pub const UV: &str = "uv";
-/// Ends the requirement for a package that must not be installed even as a dependency, because the client sends it.
-/// An override with this marker is uv's idiom for removing a dependency.
+/// The suffix of a requirement in `packages` that marks a package as not to be installed, even as a dependency, because
+/// the client sends that package itself. An override with this marker is uv's idiom for removing a dependency.
 pub const EXCLUDED_MARKER: &str = "; sys_platform == 'never'";
-/// Every agent can read [`Payload::argument_parts`], but a stage that was planned in format 2 may demand this feature.
+/// The name of the agent feature for reading [`Payload::argument_parts`]. Every agent has it, but must still declare
+/// it, because a stage that was planned in cluster format 2 may require it.
 pub const ARGUMENT_PARTS: &str = "python.argument_parts";
 /// Maximum size of a task's value, which is the records of all its calls. The project's blob quota applies as well.
 pub const VALUE_BYTES_MAX: u64 = 16 << 30;
-/// The spec travels with each task while all its copies together are no larger than this. Beyond that, it is a blob.
+/// The spec is sent inline with each batch of calls if all of those copies together are no larger than this. Otherwise
+/// it is stored once, as a blob.
 const SPEC_COPIES_BYTES_MAX: u64 = 1 << 20;
 
 /// The body of a plan. See [`extensible`](forge_spec::extensible) before changing it.
@@ -144,7 +146,7 @@ impl Adapter for Python {
             faults.add(
                 "/spec/batch_size",
                 FailureCode::NotApplicable,
-                "calls with output files cannot be batched",
+                "calls with output files cannot be batched, so `batch_size` must be 1",
                 "remove it",
             );
         }
@@ -160,7 +162,7 @@ impl Adapter for Python {
             faults.add(
                 "/spec/argument_jobs",
                 FailureCode::OutOfRange,
-                "a job is listed more than once",
+                "a job is listed more than once in `argument_jobs`",
                 "list each job once",
             );
         }
@@ -200,7 +202,8 @@ impl Adapter for Python {
             tasks.has_warm_workers = true;
             tasks.is_stdout_a_log = true;
         }
-        // These bring their own Python, so the agent need not have one.
+        // An image, a conda environment or the submitter's own interpreter provides Python, so the agent need not have
+        // it.
         if spec.options.software().is_some() || spec.own_interpreter().is_some() {
             return policy;
         }

@@ -11,7 +11,7 @@ use forge_event::{Digest, FailureCode};
 use forge_spec::{encoding, extensible};
 use serde::{Deserialize, Serialize};
 
-/// The payload of a shard.
+/// What the hub sends an agent for one Python call, or for a batch of calls that starts with `task`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Payload {
     pub task: u32,
@@ -21,9 +21,10 @@ pub struct Payload {
     pub spec: Digest,
     /// The spec itself, or `None` if the job is so large that the spec is stored as the blob `spec`.
     pub inline_spec: Option<Vec<u8>>,
-    /// For each of [`Spec::argument_jobs`], the blob with the records of its calls.
+    /// For each of [`Spec::argument_jobs`], the blob with the return values of that job's calls.
     pub arguments: Vec<Digest>,
-    /// Replaces `arguments` if any job's records are in several blobs. Each slice is a whole blob of whole records.
+    /// Replaces `arguments` if any of those jobs has its return values in several blobs, and lists the blobs of each
+    /// job. Each slice is a whole blob, and no call's record spans two blobs.
     #[serde(deserialize_with = "extensible::appended")]
     pub argument_parts: Vec<Vec<Slice>>,
 }
@@ -63,7 +64,7 @@ impl Payload {
         Ok(spec)
     }
 
-    /// Returns the blobs that have the records of the argument job at `position`, in order.
+    /// Returns, in order, the blobs with the return values of the job at `position` in the spec's `argument_jobs`.
     ///
     /// # Errors
     /// Any error from `blobs`, or `bad_payload`.
@@ -72,7 +73,12 @@ impl Payload {
             return Ok(vec![Slice { digest, offset: 0, bytes: blobs.bytes(&digest)? }]);
         }
         let parts = self.argument_parts.get(position).cloned();
-        parts.ok_or_else(|| Fault::new(FailureCode::BadPayload, "the payload lacks an argument job"))
+        parts.ok_or_else(|| {
+            Fault::new(
+                FailureCode::BadPayload,
+                "the task's assignment lacks the return values of a job in `argument_jobs`",
+            )
+        })
     }
 
     /// Returns the calls of a batch of `count` tasks, starting with this task. There is at least one call. Only the

@@ -41,8 +41,8 @@ pub fn failed(outcome: &Outcome, detail: &str) -> Vec<u8> {
     encode(Status::Failed, alloc::format!("{failure}").as_bytes())
 }
 
-/// Returns whether a result has a record for each call that it reports as successful. Of a stored value, only the size
-/// is checked.
+/// Returns whether the value in a Python task's result has a record for each call that the result reports as
+/// successful. If the value is stored in a blob, only its size is checked.
 pub(super) fn match_calls(result: &TaskResult) -> bool {
     let has_succeeded = result.outcome.is_success();
     let Some(value) = &result.value else { return !has_succeeded };

@@ -23,7 +23,7 @@ impl Document for PythonResult {
 
     fn fields() -> Vec<Field> {
         let description = "Number of tasks, all of which succeeded. `GET /v1/jobs/{id}/values` has their values.";
-        let contents = "The digest of their output files and their return values.";
+        let contents = "The digest of all tasks' output files and return values.";
         vec![required("tasks", unsigned(), description), required("contents", Type::String, contents)]
     }
 

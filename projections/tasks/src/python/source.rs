@@ -49,9 +49,12 @@ impl Source {
             Source::Blob(digest) => blobs.read(digest, first, buffer),
             Source::Inline { bytes } => {
                 let part = usize::try_from(first).ok().and_then(|first| bytes.get(first..)?.get(..buffer.len()));
-                buffer.copy_from_slice(
-                    part.ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "inline data is too short"))?,
-                );
+                buffer.copy_from_slice(part.ok_or_else(|| {
+                    Fault::new(
+                        FailureCode::BlobUnreadable,
+                        "cannot read past the end of the function or items that are inline in the spec",
+                    )
+                })?);
                 Ok(())
             }
         }

@@ -26,7 +26,7 @@ pub struct Spec {
     /// The folder within `modules` in which calls run if there is no `workdir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cwd: Option<String>,
-    /// Whether the manifest may have placeholders.
+    /// Whether the manifest may have placeholders, which stand for files that were not uploaded.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub placeholders: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,7 +41,7 @@ pub struct Spec {
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
     pub calls_per_worker: Option<u32>,
-    /// Only calls with the same group and API key share workers.
+    /// Limits the reuse of Python worker processes: only calls with the same group and API key share a worker.
     pub worker_group: Option<String>,
     /// The function's name, for display.
     pub name: Option<String>,
@@ -80,7 +80,8 @@ impl Spec {
         Tasks::numbered(count, "item", self.settings())
     }
 
-    /// Returns the path of the submitter's interpreter, if calls run in place with that.
+    /// Returns the path of the submitter's own Python interpreter, if the job runs in place (in the submitter's folder)
+    /// and names one.
     pub fn own_interpreter(&self) -> Option<&str> {
         self.options.in_place.as_ref()?.python.as_deref()
     }

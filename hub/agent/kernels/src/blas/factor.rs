@@ -53,19 +53,21 @@ fn whole(view: MatrixView, host: &dyn Host) -> Result<Vec<f64>, Stop> {
     Ok(view.reader().block(0, [&(0..rows), &(0..cols)], host.blobs())?)
 }
 
-/// Finishes a tile from which the products of all tiles to its left have been subtracted.
+/// Finishes a tile of a Cholesky factor, after the products of all tiles to its left have been subtracted from it.
 struct Solver<'a> {
     work: &'a FactorTile,
     height: usize,
     width: usize,
     /// The tile in column-major order.
     columns: Vec<f64>,
-    /// The diagonal tile in column-major order. `None` if it is this tile.
+    /// The finished tile on the matrix's diagonal above this tile, in column-major order. `None` if this tile is itself
+    /// on the diagonal.
     diagonal: Option<Vec<f64>>,
 }
 
 impl Solver<'_> {
-    /// Finishes the columns `cols`: the first half, then its effect on the second half, then the second half.
+    /// Computes the final values of the columns `cols` recursively. It finishes the first half of the columns,
+    /// subtracts their contribution from the second half, and then finishes the second half.
     fn solve(&mut self, cols: Range<usize>, host: &mut dyn Host) -> Result<(), Stop> {
         if cols.len() == 1 {
             self.finish(cols.start)?;

@@ -1,4 +1,5 @@
-//! The `blas` kernel: reads panels of the operands, multiplies them and stores the tile.
+//! The `blas` kernel: computes one tile (a rectangular block) of a matrix product or of a Cholesky factor, and stores
+//! it as a blob.
 
 mod factor;
 mod simd;

@@ -11,15 +11,16 @@ use core::ops::Range;
 use forge_adapters::blas::gemm::Gemm;
 use pulp::{Arch, Simd, WithSimd};
 
-/// Rows of a register block.
+/// The number of rows in a register block: the small block of the result whose running sums stay in CPU registers.
 const HEIGHT: usize = 6;
-/// Depth of the packed panels, such that a panel of A stays in the L1 cache.
+/// The number of terms of each sum that are handled in one pass. It is chosen so that a packed panel of A (a contiguous
+/// copy of `HEIGHT` rows of this length) stays in the L1 cache.
 const DEPTH: usize = 256;
 /// Rows of A packed at a time. A multiple of `HEIGHT`.
 const ROWS: usize = 2112;
 /// Panels of B packed at a time, such that they stay in the L2 cache.
 const PANELS: usize = 8;
-/// Entries in a cache line.
+/// The number of `f64` values in a cache line.
 const LINE: usize = 8;
 
 /// A [`Gemm`] that uses the widest SIMD instructions available. It is very slow on a CPU without fused multiply-add.
@@ -32,7 +33,7 @@ impl Gemm for SimdGemm {
     }
 }
 
-/// `acc += a·b`, see [`Gemm`].
+/// The operands of one matrix multiplication, `acc += a·b`. See [`Gemm`].
 struct Product<'a> {
     shape: [usize; 3],
     a: &'a [f64],
@@ -84,7 +85,8 @@ impl Product<'_> {
         }
     }
 
-    /// Packs `HEIGHT` rows at a time, column by column. The last row is repeated as padding.
+    /// Copies a block of A into contiguous panels of `HEIGHT` rows, each stored column by column. If the last panel has
+    /// fewer rows, it is padded by repeating the last row.
     #[inline(always)]
     fn pack_a(&self, panels: &mut [f64], a_rows: Range<usize>, terms: Range<usize>) {
         for (rows, panel) in pieces(a_rows, HEIGHT).zip(panels.chunks_exact_mut(terms.len() * HEIGHT)) {
@@ -118,7 +120,9 @@ impl Product<'_> {
         }
     }
 
-    /// Adds the product of two packed panels to a register block. Partial blocks go through the `edge` buffer.
+    /// Adds the product of the packed panels `a` and `b` to the block of the result at `rows` and `cols`. The
+    /// microkernel handles only blocks of full size, so a smaller block is copied into the `edge` buffer, computed
+    /// there, and copied back.
     #[inline(always)]
     fn block<S: Simd, const VECTORS: usize>(
         &mut self,

@@ -1,7 +1,8 @@
-//! An event's footprint, the peak wind at each exposure point, and its losses.
+//! Computes a storm's footprint, which is its peak wind at each insured location, and the losses that follow from it.
 //!
-//! A wind field is evaluated on a leaf of points only if its upper bound there could raise a peak. Skipping the others
-//! changes no result: peaks are maxima, and losses are summed exactly.
+//! The locations are grouped into the leaves of a k-d tree. A wind field is evaluated on a leaf only if its upper bound
+//! there could raise a peak. Skipping the other wind fields changes no result, because peaks are maxima and losses are
+//! summed exactly.
 
 use super::geo::radians;
 use super::portfolio::{Lanes, Portfolio, Subtree};
@@ -20,9 +21,11 @@ use forge_adapters::cat_model::tracks::Node;
 use forge_adapters::cat_model::wind::{REACH_KM, steps_in_hour, travelled};
 use forge_adapters::exact_sum::Sum;
 
-/// Number of wind fields that are applied together, which bounds their memory.
+/// The number of wind fields (one for each time step of a storm) that are collected before they are applied to the
+/// portfolio. It limits the memory that they take.
 const BATCH_STORMS: usize = 1024;
-/// Amount of work between progress reports, in nodes and in wind fields tested on a leaf. It takes a few milliseconds.
+/// The amount of work between two progress reports, which takes a few milliseconds. One unit is a point of a storm's
+/// track, or a wind field that is tested against a leaf of the portfolio's k-d tree.
 const PROGRESS_INTERVAL: usize = 16_384;
 
 type Progress<'a> = &'a mut dyn FnMut() -> Result<(), Stop>;
@@ -33,13 +36,14 @@ pub struct Footprint<'a> {
     simd: Simd,
     portfolio: &'a Portfolio,
     hazard: &'a Hazard,
-    /// The weakest wind that counts, in m/s.
+    /// The weakest wind that counts as hitting a location, in m/s.
     least: f64,
     /// The peak wind at the points of each leaf, in m/s. Peaks below `least` may be underestimated.
     peaks: Vec<Lanes>,
     is_touched: Vec<bool>,
     touched: Vec<usize>,
-    /// A stack of the wind fields that reach each subtree on the current path, as (upper bound on the wind, index).
+    /// The wind fields that can reach each subtree on the path that the search of the k-d tree is currently descending,
+    /// as a stack. Each entry is (upper bound on the wind in the subtree, index of the wind field).
     candidates: Vec<(f64, usize)>,
     work: usize,
 }
@@ -55,8 +59,9 @@ impl<'a> Footprint<'a> {
         Footprint { simd, portfolio, hazard, least, peaks, is_touched, touched: vec![], candidates: vec![], work: 0 }
     }
 
-    /// Adds the wind field at every node except the first, which has no translation velocity, and at the automatic time
-    /// steps between them.
+    /// Updates the peak winds with a storm that moves along the track points in `nodes`. The wind field is evaluated at
+    /// every track point except the first, where the storm's velocity is unknown. Unless the job sets a fixed time
+    /// step, it is also evaluated at steps between the points.
     ///
     /// # Errors
     /// Any error that `progress` returns.
@@ -85,7 +90,7 @@ impl<'a> Footprint<'a> {
         self.count_work(nodes.len(), progress)
     }
 
-    /// Whether any point may be within reach of a segment.
+    /// Whether the storm's wind may reach any location of the portfolio while the storm moves from `from` to `to`.
     fn passes_near(&self, from: &Node, to: &Node) -> bool {
         let length_km = DEGREE_KM * ((to.lat - from.lat).abs() + wrapped(to.lon - from.lon).abs());
         // East-west distances scale with the cosine of the latitude. Use a lower bound on it for the whole track
@@ -96,7 +101,7 @@ impl<'a> Footprint<'a> {
             .any(&self.portfolio.root(), &|area| area.distance_km(to.lat, to.lon, cos_lat) <= REACH_KM + length_km)
     }
 
-    /// Adds to the work done, and calls `progress` whenever that reaches [`PROGRESS_INTERVAL`].
+    /// Adds `work` to a counter, and calls `progress` each time that the counter reaches [`PROGRESS_INTERVAL`].
     fn count_work(&mut self, work: usize, progress: Progress<'_>) -> Result<(), Stop> {
         self.work += work;
         if self.work >= PROGRESS_INTERVAL {

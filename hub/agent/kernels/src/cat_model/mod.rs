@@ -70,9 +70,13 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
     }
 }
 
-/// The error for a blob that does not match the payload.
+/// Returns the error for a blob whose contents do not match what the shard's payload says about it. `what` names the
+/// contents, such as "the tracks".
 pub fn unreadable(what: &str) -> Stop {
-    Stop::failed(FailureCode::BlobUnreadable, format!("{what} do not match the plan"))
+    Stop::failed(
+        FailureCode::BlobUnreadable,
+        format!("{what} in the shard's input blob do not match the plan that the hub made for this job"),
+    )
 }
 
 /// Parses the tracks and the exposure, and returns the shard's encoded result.
@@ -118,7 +122,8 @@ struct Shard {
     grouping: Option<Grouping>,
 }
 
-/// Computes and stores `count` rows of the event loss table, starting at cell `first`, and their sums by group.
+/// Computes `count` rows of the event loss table, starting at storm number `first`, and stores them as a blob. If the
+/// job groups its locations, the blob also holds the summed losses of each group.
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let Shard { simd, hazard, grid, tracks, portfolio, grouping } = shard;
     let generator = Generator::new(hazard.seed, hazard.stream);
@@ -179,7 +184,8 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     Ok(encode(&ShardResult { cells: count, blob }))
 }
 
-/// Stores a checkpoint if the host requests one.
+/// Stores `bytes`, the output of the first `done` of the shard's `cells` units of work, as a checkpoint if the host
+/// asks for one. Another agent can then resume the shard from there.
 pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> Result<(), Stop> {
     if done < cells && host.wants_checkpoint(done, cells) {
         let blob = host.put(bytes)?;
@@ -188,7 +194,7 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
     Ok(())
 }
 
-/// Reads the nodes of one track from the parsed tracks.
+/// Reads the points of one storm track from the blob of parsed tracks.
 fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Node>, Stop> {
     // The blob's index has a `u32` for each track: the node number at which it ends. A track starts where the previous
     // one ends, so read both entries. Track 0 starts at node 0.

@@ -18,7 +18,7 @@ use forge_adapters::cat_model::tracks::{Node, TRACK_NODES_MAX, TRACKS_MAX};
 // nodes would get the same random numbers. The top bit is reserved for simulating years.
 const _: () = assert!(TRACKS_MAX <= 1 << 23 && MEMBERS_MAX < 1 << 20 && TRACK_NODES_MAX <= 1 << 20);
 
-/// Perturbed tracks are cut off poleward of this latitude.
+/// A perturbed track ends where it would get farther from the equator than this latitude, in degrees.
 pub const LAT_MAX: f64 = 70.0;
 
 /// Autocorrelated uniform variates, from an AR(1) Gaussian process.
@@ -37,7 +37,7 @@ impl CorrelatedUniforms {
     }
 }
 
-/// The step of the original track to one of its nodes.
+/// One segment of the original storm track: the track point at which it ends, and its direction and length.
 #[derive(Debug)]
 struct Leg {
     to: Node,

@@ -1,4 +1,5 @@
-//! The exposure as a k-d tree whose leaves hold their points in arrays, ready for SIMD.
+//! The portfolio of insured locations (the exposure), arranged as a k-d tree whose leaves hold their points in arrays,
+//! ready for SIMD.
 
 use super::unreadable;
 use crate::host::{Host, Stop};
@@ -12,19 +13,21 @@ use forge_adapters::cat_model::geo::DEGREE_KM;
 use forge_adapters::cat_model::terms::{STEP_BYTES, STEPS_MAX, Step};
 use forge_adapters::exact_sum::Sum;
 
-/// One number for each point of a leaf.
+/// An array with one number for each location in a leaf of the portfolio's k-d tree.
 pub type Lanes = [f64; LEAF_POINTS];
 
-/// Nearby points. Lanes beyond `count` repeat the position of the first point.
+/// A leaf of the portfolio's k-d tree: `count` insured locations that are close to each other. The unused entries of
+/// `lat` and `lon` repeat the position of the first location.
 #[derive(Clone, Debug)]
 pub struct Leaf {
     pub lat: Lanes,
     pub lon: Lanes,
     pub value: Lanes,
-    /// The position of each point's vulnerability curve.
+    /// For each location, the index of its vulnerability curve, which converts wind speed to damage.
     pub curve: [u8; LEAF_POINTS],
     pub group: [u32; LEAF_POINTS],
-    /// Each point's range in [`Portfolio::steps`] starts here, and ends where the next one starts.
+    /// For each location, the index in [`Portfolio::steps`] at which its insurance terms start. They end where the
+    /// terms of the next location start.
     pub steps: [u32; LEAF_POINTS + 1],
     pub count: usize,
 }
@@ -50,7 +53,8 @@ impl Area {
         }
     }
 
-    /// Returns a lower bound on the distance to any of the points, in a plane with this cosine of the latitude.
+    /// Returns a lower bound on the distance from (`lat`, `lon`) to any point in this box. The Earth is treated as a
+    /// plane in which east-west distances are scaled by `cos_lat`.
     #[inline]
     pub fn distance_km(&self, lat: f64, lon: f64, cos_lat: f64) -> f64 {
         let apart = (lon - self.lon).abs();
@@ -60,10 +64,10 @@ impl Area {
     }
 }
 
-/// A node of the tree and the leaves below it.
+/// A node of the portfolio's k-d tree, with the range of leaves below it.
 #[derive(Clone, Debug)]
 pub struct Subtree {
-    /// Position in pre-order.
+    /// The node's position in a pre-order traversal of the tree, which is also the index of its bounding box.
     index: usize,
     pub leaves: Range<usize>,
 }
@@ -82,7 +86,8 @@ impl Subtree {
     }
 }
 
-/// The exposed points, in a k-d tree, with the steps that compute their losses.
+/// The insured locations, arranged in a k-d tree. `steps` holds their insurance terms, as the steps of a calculation
+/// that converts damage to insured loss.
 #[derive(Debug)]
 pub struct Portfolio {
     pub leaves: Vec<Leaf>,
@@ -113,8 +118,8 @@ impl Portfolio {
                     return Err(unreadable("the points"));
                 }
                 if leaves.last().is_none_or(|leaf: &Leaf| leaf.count == LEAF_POINTS) {
-                    // Fill the new leaf with worthless copies of this point, so that unused lanes do not widen its
-                    // bounding box.
+                    // Fill the new leaf with copies of this point whose value is 0, so that unused lanes do not widen
+                    // the leaf's bounding box.
                     let [lat, lon, value] = [lat, lon, 0.0].map(|number| [number; LEAF_POINTS]);
                     let steps = [steps_end; LEAF_POINTS + 1];
                     leaves.push(Leaf {
@@ -158,7 +163,8 @@ impl Portfolio {
         Ok(portfolio)
     }
 
-    /// Computes the areas of a subtree, and returns its south, north, west and east edge.
+    /// Computes and stores the bounding box of every node in a subtree. Returns the south, north, west and east edges
+    /// of the whole subtree.
     fn measure(&mut self, tree: &Subtree) -> [f64; 4] {
         let join = |a: [f64; 4], b: [f64; 4]| [a[0].min(b[0]), a[1].max(b[1]), a[2].min(b[2]), a[3].max(b[3])];
         let edges = match tree.halves() {
@@ -183,7 +189,8 @@ impl Portfolio {
         &self.areas[tree.index]
     }
 
-    /// Whether `is_near` holds for the area of some leaf of `tree` and for all areas above it.
+    /// Whether `tree` has a leaf such that `is_near` is true for the leaf's bounding box and for the boxes of all its
+    /// ancestors in `tree`.
     pub fn any(&self, tree: &Subtree, is_near: &impl Fn(&Area) -> bool) -> bool {
         is_near(self.area(tree)) && tree.halves().is_none_or(|halves| halves.iter().any(|half| self.any(half, is_near)))
     }

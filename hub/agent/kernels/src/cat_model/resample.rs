@@ -1,4 +1,4 @@
-//! Resamples tracks and fills in missing radii.
+//! Interpolates storm tracks to shorter time steps, and estimates the radius of maximum wind where it is missing.
 
 use alloc::vec::Vec;
 use forge_adapters::cat_model::geo::wrapped;
@@ -17,7 +17,8 @@ pub fn resampled(nodes: &[Node], dt_h: Option<f64>) -> Vec<Node> {
     track
 }
 
-/// Divides each segment into equal steps of at most an hour. The nodes are kept, as some mark a landfall or a peak.
+/// Divides each segment of a storm track into equal steps of at most an hour. The original track points are kept,
+/// because some of them mark a landfall or the storm's peak.
 fn hourly(nodes: &[Node]) -> Vec<Node> {
     let mut track = Vec::with_capacity(resampled_count(nodes, None).min(TRACK_NODES_MAX as f64) as usize);
     track.extend(nodes.first());
@@ -51,7 +52,8 @@ fn evenly(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     track
 }
 
-/// Returns the node at a fraction of the way from one node to the next, `dt_h` hours after its own predecessor.
+/// Interpolates a track point at `fraction` of the way from `from` to `to`. `dt_h` is stored in the new point as the
+/// number of hours since the point before it.
 #[inline]
 pub fn between(from: &Node, to: &Node, fraction: f64, dt_h: f64) -> Node {
     // Missing values are NaN, which interpolation would spread even with a weight of 0. At either end of the segment,

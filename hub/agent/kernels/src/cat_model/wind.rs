@@ -15,13 +15,15 @@ use forge_adapters::cat_model::wind::{B_1980, B_2008, KNOT_MS, NAUTICAL_KM, OMEG
 const EYE_KM: f64 = 0.001;
 /// Ratio of surface wind to gradient wind.
 const SURFACE: f64 = 0.9;
-/// Peripheral wind of the 2010 profile at [`REACH_KM`], and the profile's core and minimum exponents.
+/// Constants of Holland's 2010 wind profile: the wind speed at a distance of [`REACH_KM`], in m/s, followed by the
+/// profile's exponent in the storm's core and its smallest exponent.
 const PERIPHERY_MS: f64 = 17.0;
 const EXPONENT_CORE: f64 = 0.5;
 const EXPONENT_MIN: f64 = 0.4;
 /// The lower bound on a storm's pressure deficit, in hPa. It avoids division by zero and subnormal products.
 const DROP_MIN: f64 = 1e-60;
-/// Number of rings of equal width in which the wind is bounded.
+/// The number of concentric rings of equal width around a storm's eye. An upper bound on the wind is precomputed for
+/// each ring.
 const RINGS: usize = 64;
 const RING_KM: f64 = REACH_KM / RINGS as f64;
 /// The inner radius of each ring.
@@ -35,7 +37,7 @@ const RING_STARTS: [f64; RINGS] = {
     starts
 };
 
-/// The wind field of a storm at one node.
+/// The wind field of a storm at one point of its track.
 #[derive(Clone, Debug)]
 pub struct Storm {
     wind: Wind,
@@ -55,9 +57,9 @@ pub struct Storm {
     coriolis: f64,
     /// Maximum rotational wind in m/s, for the profiles that scale with it.
     vmax: f64,
-    /// Exponent of the 2010 profile at [`REACH_KM`].
+    /// The exponent of Holland's 2010 wind profile at a distance of [`REACH_KM`] from the eye.
     exponent: f64,
-    /// For each ring, an upper bound on the wind in it and beyond.
+    /// For each concentric ring around the eye, an upper bound on the wind in that ring and farther out.
     bounds: [f64; RINGS],
 }
 
@@ -221,7 +223,8 @@ impl Storm {
         bound * (1.0 + 1e-9) + 1e-9
     }
 
-    /// Gradient wind of the 1980 profile. Here and below, `ratio` is the radius of maximum wind over the distance.
+    /// Returns the gradient wind of Holland's 1980 profile at `r_km` from the eye, in m/s. Here and in the functions
+    /// below, `ratio` is the radius of maximum wind divided by the distance from the eye.
     #[inline(always)]
     fn holland(&self, ratio: f64, r_km: f64) -> f64 {
         let q = exp(self.b * ln_positive(ratio));
@@ -239,7 +242,8 @@ impl Storm {
         2.0 * r * momentum / (radius * radius + r * r)
     }
 
-    /// The logarithm of the base of the 2010 profile, which peaks at 0 at the radius of maximum wind.
+    /// Returns the logarithm of the term that Holland's 2010 wind profile raises to a power. Its largest value is 0, at
+    /// the radius of maximum wind.
     #[inline(always)]
     fn ln_profile_2010(&self, ratio: f64) -> f64 {
         let ln_q = self.b * ln_positive(ratio);

@@ -59,7 +59,7 @@ pub fn run(
 pub struct Table {
     /// Gross and ground-up loss of each event.
     losses: Vec<[f64; 2]>,
-    /// Cumulative rate of each event.
+    /// For each storm in the table, the sum of the annual rates of that storm and all storms before it.
     rates: Vec<f64>,
     /// Poisson CDF of the annual event count.
     counts: Vec<f64>,

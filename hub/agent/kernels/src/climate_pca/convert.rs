@@ -1,4 +1,6 @@
-//! Rewrites a run of input files as pieces: unpacked, masked and in canonical order.
+//! Converts a shard's input files to the form that the later stages read. Packed values are unpacked, missing values
+//! become NaN, and the grid points are put into a standard order. The output is a series of blobs of limited size,
+//! called pieces.
 
 use crate::host::{Host, Stop};
 use alloc::boxed::Box;
@@ -30,7 +32,8 @@ const SENTINEL_MAGNITUDE: f64 = 9.9e19;
 /// implies.
 pub type NetcdfReader<'a> =
     &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
-/// Returns the slab that starts at a sample.
+/// A function that reads the raw values of some consecutive samples (a slab) from an input file, starting at the given
+/// sample.
 type Slabs<'a> = Box<dyn FnMut(u64, &mut dyn Host) -> Result<Vec<u8>, Stop> + 'a>;
 
 /// Converts the files of one shard.
@@ -100,7 +103,8 @@ fn areas(
     Ok(areas.map_err(job_fault)?)
 }
 
-/// Returns the description of an input's variable, and a function that reads the slab that starts at a given sample.
+/// Opens an input file. Returns the description of the selected variable, and a function that reads the raw values of
+/// some consecutive samples, starting at a given sample.
 fn open<'a>(
     input: &'a Input,
     selection: &'a Selection,
@@ -130,7 +134,7 @@ struct Output {
     grid: Option<Grid>,
     annotations: Annotations,
     pieces: Vec<Piece>,
-    /// The next piece, and its number of samples.
+    /// The encoded samples that have not been stored as a blob yet. `samples` is their number.
     rows: Vec<u8>,
     samples: u64,
     /// The element type of the output: single precision until an input file needs double.
@@ -200,7 +204,8 @@ impl Output {
         Ok(contents)
     }
 
-    /// Appends the values of a sample in this `order`. Flushes the earlier samples first if it would not fit.
+    /// Appends one sample to the buffer, with the values of `row` rearranged by the indices in `order`. If the sample
+    /// would not fit into the same blob as the buffered samples, those are stored first.
     fn push(&mut self, row: &[f64], order: &[u32], host: &dyn Host) -> Result<(), Stop> {
         let bytes = row.len() * self.dtype.bytes() as usize;
         if self.rows.len() + bytes > PIECE_BYTES_MAX as usize {
@@ -222,14 +227,17 @@ impl Output {
         Ok(())
     }
 
-    /// Stores the buffered samples as a piece, if there are any.
+    /// Stores the buffered samples, if there are any, as the next blob of the output.
     fn flush(&mut self, host: &dyn Host) -> Result<(), Stop> {
         if self.samples == 0 {
             return Ok(());
         }
         if self.pieces.len() == RUN_PIECES_MAX {
             let gib = (RUN_PIECES_MAX as u64 * PIECE_BYTES_MAX) >> 30;
-            return Err(Stop::failed(FailureCode::TooLarge, format!("the values exceed {gib} GiB")));
+            return Err(Stop::failed(
+                FailureCode::TooLarge,
+                format!("the values exceed {gib} GiB after unpacking, which is the most that one shard can convert"),
+            ));
         }
         let (blob, _) = host.blobs().put(&mut core::iter::once(Ok(core::mem::take(&mut self.rows))))?;
         self.pieces.push(Piece { blob, samples: core::mem::take(&mut self.samples), dtype: self.dtype });
@@ -237,7 +245,7 @@ impl Output {
     }
 }
 
-/// Widens a range to include all values but NaN.
+/// Returns the range from `low` to `high`, widened to include all of `values`. NaN is ignored.
 fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
     // Independent lanes let the compiler vectorize the loop.
     const LANES: usize = 8;

@@ -20,7 +20,7 @@ pub fn norm(vector: &[f64]) -> f64 {
 
 /// Sets `out` to the transpose of a matrix with `columns` columns.
 pub fn transpose(matrix: &[f64], columns: usize, out: &mut Vec<f64>) {
-    /// This many rows fill a cache line of the transpose.
+    /// The number of rows that are transposed together. Their entries in one column fill a cache line of the output.
     const BAND: usize = 8;
     /// This many rows of the transpose are written at a time, so that they stay in the cache.
     const STRIP: usize = 32;

@@ -46,7 +46,8 @@ struct Tridiagonal {
     diagonal: Vec<f64>,
     /// The entries below the diagonal of T. The last element is unused.
     subdiagonal: Vec<f64>,
-    /// Reflection k is I − factor · v vᵀ, where v starts at entry k + 1.
+    /// The Householder reflections whose product is Q, each as (factor, v). Reflection k is I − factor · v vᵀ, and
+    /// affects only the entries from index k + 1 on.
     reflections: Vec<(f64, Vec<f64>)>,
 }
 
@@ -166,7 +167,8 @@ impl Tridiagonal {
         Ok(vectors)
     }
 
-    /// Back-transforms an eigenvector of T into one of the original matrix.
+    /// Converts an eigenvector of the tridiagonal matrix T, in place, into the corresponding eigenvector of the
+    /// original matrix.
     fn back_transform(&self, vector: &mut [f64]) {
         for (k, (factor, v)) in self.reflections.iter().enumerate().rev() {
             if *factor != 0.0 {

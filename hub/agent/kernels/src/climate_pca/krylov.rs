@@ -99,7 +99,7 @@ pub fn leading(
     Ok(leading)
 }
 
-/// Returns a number between −1 and 1, by SplitMix64.
+/// Returns a pseudorandom number between −1 and 1 that depends only on `index`. It uses SplitMix64.
 fn noise(index: u64) -> f64 {
     forge_contract::random::split_mix(0, index) as i64 as f64 / i64::MAX as f64
 }

@@ -62,7 +62,8 @@ pub fn run_with(
     Ok(ShardResult(vec![blob]).encode())
 }
 
-/// Stores a member's field as the modes represent it, in a `.npy` file of shape (samples, grid…).
+/// Reconstructs the data of one input file (an ensemble member) from the computed principal components, and stores it
+/// as a `.npy` file of shape (samples, grid…). Returns the digest of that blob.
 fn reconstruct(anomalies: &Anomalies<'_>, solution: Digest, member: usize, blobs: &dyn Blobs) -> Result<Digest, Fault> {
     let catalog = &anomalies.catalog;
     let size = anomalies.matrix.size;

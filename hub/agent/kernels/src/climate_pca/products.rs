@@ -11,9 +11,11 @@ use forge_adapters::blas::gemm::Gemm;
 use forge_adapters::climate_pca::anomalies::{Anomalies, dot};
 use forge_adapters::climate_pca::memory::BLOCK_ENTRIES;
 
-/// The number of terms that are added to a tile at a time. A tile has at most 512 rows.
+/// The number of terms of each dot product that are read and added at a time when a tile of the Gram matrix is
+/// computed. The divisor is the largest number of rows in a tile.
 const TILE_TERMS: u64 = BLOCK_ENTRIES / 512;
-/// The shape of the blocks in which all of Y is read.
+/// The number of samples (rows) and grid points (columns) in each block when the whole data matrix Y is read block by
+/// block.
 const BLOCK_SAMPLES: u64 = 32;
 const BLOCK_POINTS: u64 = 4096;
 
@@ -26,7 +28,7 @@ fn len(range: &Range<u64>) -> usize {
     (range.end - range.start) as usize
 }
 
-/// Computes a tile of Y Yᵀ or Yᵀ Y, whichever is smaller.
+/// Computes one tile of the Gram matrix of the data matrix Y. The Gram matrix is Y Yᵀ or Yᵀ Y, whichever is smaller.
 ///
 /// # Errors
 /// If the shard is cancelled, or a blob is unavailable.
@@ -64,14 +66,16 @@ pub fn gram_tile(
     Ok(tile)
 }
 
-/// Multiplies sets of vectors by Y. Each product reads Y once, in the order in which it is stored.
+/// Multiplies sets of vectors by Y, the samples × grid points matrix of weighted anomalies. Each product reads Y once,
+/// in the order in which it is stored.
 pub struct Products<'a> {
     pub y: &'a Anomalies<'a>,
     pub gemm: &'a dyn Gemm,
 }
 
 impl Products<'_> {
-    /// Calls `visit` with each block's samples, the index of its panel of points, and its entries.
+    /// Reads the whole data matrix block by block. Calls `visit` with each block's range of samples (rows), its
+    /// horizontal position counted in blocks, and its entries.
     fn scan(&self, host: &mut dyn Host, mut visit: impl FnMut(Range<usize>, usize, &[f64])) -> Result<(), Stop> {
         let size = self.y.matrix.size;
         let mut block = Vec::new();
@@ -85,7 +89,8 @@ impl Products<'_> {
         Ok(())
     }
 
-    /// Returns Y v for each vector v over the points, and the sum of the squares of Y.
+    /// Multiplies the data matrix Y by each vector in `patterns`, which has one entry per grid point. Returns the
+    /// products, which have one entry per sample, and the sum of the squares of all entries of Y.
     ///
     /// # Errors
     /// If the shard is cancelled, or a blob is unavailable.
@@ -104,7 +109,8 @@ impl Products<'_> {
         Ok((transposed(&out, count), sum_of_squares))
     }
 
-    /// Returns Yᵀ u for each vector u over the samples.
+    /// Multiplies the transposed data matrix Yᵀ by each vector in `series`, which has one entry per sample. Returns the
+    /// products, which have one entry per grid point.
     ///
     /// # Errors
     /// If the shard is cancelled, or a blob is unavailable.

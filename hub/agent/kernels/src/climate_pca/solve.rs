@@ -14,10 +14,12 @@ use forge_event::Digest;
 /// afford a tighter tolerance than an iteration on Y, which reads all of the data twice.
 const WITH_GRAM: Stopping = Stopping { tolerance: 1e-12, iterations_max: 500 };
 const WITHOUT_GRAM: Stopping = Stopping { tolerance: 1e-7, iterations_max: 100 };
-/// Magnitudes are rounded to this many bits before the largest is chosen, so that a tie does not depend on rounding.
+/// The precision, in bits, at which an eigenvector's entries are compared when the largest is chosen to determine the
+/// vector's sign. Entries that differ only by rounding errors then count as equal.
 const SIGN_BITS: u32 = 30;
 
-/// Runs the solve stage. `gram` has the tile size and the tiles of the Gram matrix, if one was computed.
+/// Computes the leading principal components of the data `y`, stores them as a blob and returns its digest. `gram` has
+/// the tile size and the tiles of the Gram matrix, if an earlier stage computed one.
 ///
 /// # Errors
 /// If the shard is cancelled, or a blob is unavailable.
@@ -96,7 +98,8 @@ fn assemble(y: &Anomalies<'_>, edge: u64, tiles: &[Digest], host: &mut dyn Host)
     Ok(matrix)
 }
 
-/// Makes the entry of the largest magnitude positive. On a tie the first one counts.
+/// Negates an eigenvector, whose sign is arbitrary, if that is needed to make its entry of the largest magnitude
+/// positive. If several entries tie, the first one decides.
 fn fix_sign(eof: &mut [f64]) {
     let dropped_bits = f64::MANTISSA_DIGITS - SIGN_BITS;
     let magnitude = |entry: &&f64| (entry.abs().to_bits() + (1 << (dropped_bits - 1))) >> dropped_bits;

@@ -15,14 +15,17 @@ use alloc::vec::Vec;
 
 /// Number of Philox blocks generated at a time.
 const BLOCKS_MAX: usize = 64;
-/// Philox counter positions reserved for each sample: sixteen times as many as the longest column needs.
+/// The number of counter values of the Philox random generator that are reserved for each resample. This is sixteen
+/// times as many as the longest allowed column needs.
 const POSITIONS_PER_SAMPLE: u64 = 1 << 24;
 
-/// Resamples a column.
+/// The `bootstrap` model: resamples a column of data with replacement, and computes the mean or median of each
+/// resample.
 #[derive(Debug)]
 pub struct Resample {
     column: Vec<f64>,
-    /// For the median, how often each value was drawn.
+    /// How often each value of the column was drawn in the current resample. `None` if the statistic is the mean,
+    /// because only the median needs the counts.
     counts: Option<Vec<u32>>,
 }
 

@@ -9,12 +9,14 @@ use crate::math::{Simd, vectorized};
 use crate::random::{Generator, normals, uniform};
 use forge_adapters::monte_carlo::spec::SAMPLES_MAX;
 
-/// Maximum number of Philox blocks per variable and batch. One is extra, as a batch may start and end inside a block.
+/// The most outputs (blocks) of the Philox random generator that one variable needs for a batch of samples. A block
+/// serves two samples, and there is one extra because a batch may start and end in the middle of a block.
 const BLOCKS_MAX: usize = LANES / 2 + 1;
 
-/// The random variables of a batch.
+/// Generates the random numbers for a batch of consecutive Monte Carlo samples, which are evaluated together.
 ///
-/// With antithetic sampling, a batch has two lanes per sample, and its second half mirrors the first.
+/// Each sample has one lane, which is its position in the batch's arrays. With antithetic sampling, each sample has two
+/// lanes, and the second half of the batch holds the mirror images of the random numbers in the first half.
 #[derive(Debug)]
 pub struct Draws {
     pub generator: Generator,
@@ -35,12 +37,12 @@ impl Draws {
         Draws { generator: Generator::new(seed, stream), simd, first: 0, count: 0, words, pairs }
     }
 
-    /// Writes uniform number `variable` of every lane.
+    /// Fills `lanes` with each sample's value of the uniform random variable with index `variable`.
     pub fn uniforms(&mut self, variable: u64, lanes: &mut [f64]) {
         self.draw::<false>(variable, lanes);
     }
 
-    /// Writes standard normal number `variable` of every lane.
+    /// Fills `lanes` with each sample's value of the standard normal random variable with index `variable`.
     pub fn normals(&mut self, variable: u64, lanes: &mut [f64]) {
         self.draw::<true>(variable, lanes);
     }

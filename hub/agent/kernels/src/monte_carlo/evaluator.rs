@@ -21,9 +21,10 @@ pub const LANES: usize = 256;
 /// One value per sample in a batch.
 pub type Lanes = [f64; LANES];
 
-/// A model prepared for evaluation.
+/// A Monte Carlo model that is ready to compute the values of samples.
 pub trait Engine: Debug {
-    /// Writes the value of every lane of the batch that `draws` describes.
+    /// Computes the model's value for each sample in the batch whose random numbers `draws` provides, and writes them
+    /// to `values`.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]);
 }
 

@@ -10,7 +10,8 @@ use alloc::boxed::Box;
 use alloc::vec;
 use forge_adapters::exact_sum::{SquareSum, Sum, decompose};
 
-/// Maximum number of values between flushes. Squares are below 2¹⁰⁶, and 2¹⁰⁶ · 2²⁰ < 2¹²⁸.
+/// The most values that may be added to the 128-bit sums before those must be moved into the totals to avoid overflow.
+/// The square of a mantissa is below 2¹⁰⁶, and 2¹⁰⁶ · 2²⁰ < 2¹²⁸.
 const VALUES_MAX: u32 = 1 << 20;
 const SLOTS: usize = 2046;
 
@@ -20,7 +21,8 @@ struct Slot {
     squares: u128,
 }
 
-/// Bits per signed limb. A product of two limbs is at most 2⁵⁴, so the sum over a batch fits in an `i64`.
+/// The width of each of the three signed integers (limbs) into which a value is split. A product of two limbs is at
+/// most 2⁵⁴, so the sum over a batch fits in an `i64`.
 const LIMB_BITS: u32 = 28;
 
 /// The sum and the sum of squares of a batch in fixed point, where 1 stands for 2^`bit` units of a [`Sum`].

@@ -7,10 +7,10 @@ use alloc::vec;
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::{Op, Program};
 
-/// The second operand of a function that has only one.
+/// A placeholder for the second operand when a function takes only one.
 const UNUSED: Lanes = [0.0; LANES];
 
-/// A program and its stack.
+/// A stack machine that evaluates a compiled expression for a batch of samples.
 #[derive(Debug)]
 pub struct Evaluator {
     program: Program,
@@ -55,7 +55,8 @@ macro_rules! update {
     };
 }
 
-/// Applies one of [`functions`], and then the correctly rounded `exact` wherever that returned NaN.
+/// Applies a fast approximation from [`functions`] to every element. Where the approximation returns NaN, which means
+/// that it does not cover the argument, the correctly rounded function `$exact` is used instead.
 macro_rules! approximate {
     ($lanes:expr, $others:expr, |$x:ident, $y:ident| $fast:expr, $exact:expr) => {{
         let mut arguments = [0.0; LANES];
@@ -71,7 +72,8 @@ macro_rules! approximate {
     }};
 }
 
-/// Applies `op` to every lane. The result replaces `first`, its first operand. `more` starts with any others.
+/// Applies the operation `op` to all samples of a batch. The result overwrites `first`, the first operand. Any other
+/// operands are at the start of `more`.
 #[inline(always)]
 fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
     match op {

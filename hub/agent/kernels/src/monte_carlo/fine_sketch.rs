@@ -1,12 +1,13 @@
-//! Builds a shard's fine quantile sketch.
+//! Builds a shard's fine sketch: a quantile sketch with a high resolution, for values that lie close together.
 
 use alloc::vec::Vec;
 use forge_adapters::monte_carlo::fine_sketch::FineSketch;
 
-/// Number of values buffered between merges.
+/// The number of values that are buffered before they are merged into the quantile sketch.
 const PENDING_MAX: usize = 4096;
 
-/// Builds a fine sketch, abandoning it permanently once the values are too far apart.
+/// Builds a high-resolution quantile sketch, which can represent only values that lie close together. Once the values
+/// are too far apart, the builder discards the sketch and ignores all further values.
 #[derive(Clone, Debug)]
 pub struct FineSketchBuilder {
     fine_sketch: Option<FineSketch>,

@@ -11,13 +11,13 @@ use alloc::vec::Vec;
 use forge_adapters::monte_carlo::expr::Variable;
 use forge_adapters::monte_carlo::model::{Model, volume};
 
-/// The engine of the `expr` and `integral` models.
+/// Evaluates the Monte Carlo models `expr` and `integral`, which are both defined by an expression that the user wrote.
 #[derive(Debug)]
 pub struct Formula {
     variables: Vec<Variable>,
-    /// The values of each variable.
+    /// For each variable of the expression, its values in the current batch of samples.
     inputs: Vec<Lanes>,
-    /// The bounds of the box. Empty for `expr`.
+    /// The lower and upper bounds of each dimension of the integration domain. Empty for the `expr` model.
     lower: Vec<f64>,
     upper: Vec<f64>,
     volume: f64,

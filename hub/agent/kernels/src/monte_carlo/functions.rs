@@ -47,7 +47,8 @@ pub fn tanh(x: f64) -> f64 {
     (numerator / denominator).copysign(x)
 }
 
-/// Returns xʸ if |y·ln x| < 32 and y is not an integer, since powers such as 2⁹ should be exact.
+/// Approximates xʸ if |y·ln x| < 32 and y is not an integer. Otherwise it returns NaN, and the caller uses the
+/// correctly rounded function. Integer exponents are excluded because powers such as 2⁹ should be exact.
 #[inline(always)]
 pub fn pow(x: f64, y: f64) -> f64 {
     let exponent = y * ln(x);

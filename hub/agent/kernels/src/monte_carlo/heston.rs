@@ -20,15 +20,15 @@ const PSI_CRITICAL: f64 = 1.5;
 /// value, with a negligible effect on prices.
 const XI_MIN: f64 = 1e-7;
 
-/// The coefficients of one time step.
+/// The precomputed coefficients of one time step in a simulation of the Heston model.
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// The mean m and the variance s² of the next variance, each as the intercept and slope of a line in the current
-    /// one.
+    /// `mean` and `variance` give the mean m and the variance s² of the asset's variance after the step. Both are
+    /// linear functions of the asset's current variance, stored as (intercept, slope).
     mean: [f64; 2],
     variance: [f64; 2],
     drift: f64,
-    /// Andersen's K₂, and K₃ = K₄.
+    /// The constants K₂ and K₃ in Andersen's paper on the quadratic-exponential scheme. His K₄ equals K₃ here.
     k2: f64,
     k3: f64,
 }
@@ -51,7 +51,9 @@ impl Step {
         }
     }
 
-    /// Returns the next variance and the log return. The branches share their divisions and one logarithm.
+    /// Advances one path by a time step from the variance `v`, given two normal variates and a uniform one. Returns the
+    /// next variance and the step's log return. For speed, the scheme's quadratic and exponential cases share their
+    /// divisions and one logarithm.
     #[inline(always)]
     fn advance<const EXPONENTIAL: bool>(&self, v: f64, [z_variance, z_price, u]: [f64; 3]) -> (f64, f64) {
         let m = self.mean[0] + self.mean[1] * v;
@@ -85,7 +87,8 @@ pub struct HestonPaths {
     step: Step,
     steps: u32,
     v0: f64,
-    /// Whether ψ, which is at most ξ²/(2κθ), can exceed [`PSI_CRITICAL`].
+    /// Whether any time step can need the exponential case of Andersen's scheme. That case applies when the ratio ψ,
+    /// which is at most ξ²/(2κθ), exceeds [`PSI_CRITICAL`].
     needs_exponential: bool,
 }
 
@@ -97,7 +100,8 @@ impl HestonPaths {
         HestonPaths { payoff, step, steps: heston.steps, v0: heston.v0, needs_exponential: heston.can_reach_zero() }
     }
 
-    /// Simulates a path in each lane. `returns` accumulates the log returns, and ends up with the payoffs.
+    /// Simulates one price path for each element of `returns`. The element accumulates the path's log return, and is
+    /// finally replaced by the option's payoff.
     fn walk<const EXPONENTIAL: bool>(&self, draws: &mut Draws, returns: &mut [f64]) {
         let count = returns.len();
         returns.fill(0.0);

@@ -32,13 +32,16 @@ use forge_adapters::monte_carlo::tail::{self, Largest, SIGNS};
 use forge_spec::encoding::encode;
 use sketch::SketchBuilder;
 
-/// Time between progress reports, according to the cost model.
+/// The intended time between two progress reports, in nanoseconds. It is converted to a number of samples by using the
+/// estimated cost of a sample.
 const BATCH_NS: u64 = 2_000_000;
-/// Bounds on the samples between progress reports. Fewer would not fill the vector registers.
+/// The smallest and largest number of samples between two progress reports. Fewer than the minimum would not fill the
+/// vector registers.
 const BATCH_SAMPLES_MIN: u64 = 32;
 const BATCH_SAMPLES_MAX: u64 = 1 << 16;
 
-/// A running shard.
+/// The state of a Monte Carlo shard while it is being computed: its model, its progress, and the statistics of its
+/// samples so far.
 #[derive(Debug)]
 pub struct ShardRun {
     pub payload: Payload,

@@ -24,7 +24,7 @@ impl Payoff {
         Payoff { spot: gbm.spot, strike: gbm.strike, sign, discount: exp(-gbm.rate * gbm.maturity) }
     }
 
-    /// Returns the value if the underlying ends at `growth` times the spot.
+    /// Returns the option's discounted payoff if the underlying's final price is `growth` times its spot price.
     #[inline(always)]
     pub(super) fn at(self, growth: f64) -> f64 {
         let gain = self.sign * (self.spot * growth - self.strike);
@@ -109,15 +109,16 @@ pub struct Asian {
 }
 
 impl Asian {
-    /// Returns the engine for the arithmetic or `geometric` average over `steps` time steps.
+    /// Prepares to price an Asian option whose average is taken over `steps` time steps. The average is geometric if
+    /// `geometric` is set, and otherwise arithmetic.
     pub fn new(gbm: &Gbm, steps: u32, geometric: bool) -> Asian {
         Asian { payoff: Payoff::new(gbm), step: Step::new(gbm, steps), steps, geometric }
     }
 }
 
 impl Engine for Asian {
-    /// Simulates a path in each lane. `sums` accumulates its prices relative to the start, or their logarithms for a
-    /// geometric average, and ends up with the payoffs.
+    /// Simulates one price path for each element of `sums`. The element accumulates the path's prices relative to the
+    /// start (their logarithms, for a geometric average), and is finally replaced by the option's payoff.
     fn evaluate(&mut self, draws: &mut Draws, sums: &mut [f64]) {
         let normals = &mut [0.0; LANES][..sums.len()];
         let returns = &mut [0.0; LANES];
@@ -147,7 +148,8 @@ impl Engine for Asian {
     }
 }
 
-/// Weights the payoff with the probability that the path has, or has not, hit the barrier.
+/// Prices a barrier option. Each path's payoff is weighted with the probability that the path has hit the barrier (for
+/// a knock-in option) or has not hit it (for a knock-out option).
 ///
 /// With discrete monitoring, that probability is 0 or 1. With continuous monitoring, a single step is exact: a Brownian
 /// bridge whose ends are at distances a and b from the barrier hits it with probability `exp(−2ab/(σ²T))`.
@@ -171,8 +173,8 @@ impl Barrier {
 }
 
 impl Engine for Barrier {
-    /// Simulates a path in each lane. `survivals` holds the probability that it has not touched the barrier, and ends
-    /// up with the payoffs.
+    /// Simulates one price path for each element of `survivals`. The element holds the probability that the path has
+    /// not touched the barrier, and is finally replaced by the option's payoff.
     fn evaluate(&mut self, draws: &mut Draws, survivals: &mut [f64]) {
         let normals = &mut [0.0; LANES][..survivals.len()];
         let returns = &mut [0.0; LANES];

@@ -6,15 +6,17 @@ use forge_adapters::monte_carlo::sketch::{BUCKETS_PER_OCTAVE, Sketch, key};
 
 /// Number of combinations of a double's sign and exponent.
 const PLACES: usize = 1 << 12;
-/// Number of low bits that a bucket ignores.
+/// The number of low bits of an `f64` that do not affect which bucket of the quantile sketch it is counted in.
 const IGNORED_BITS: u32 = 52 - BUCKETS_PER_OCTAVE.ilog2();
-/// Subnormals are counted in octaves of their own, after being multiplied by this power of two.
+/// The power of two by which subnormal numbers are multiplied to make them normal. They are then counted separately,
+/// with the same relative precision as other numbers.
 const SUBNORMAL_SCALE: f64 = (1u64 << 52) as f64;
 
 /// Counts values by their leading bits, with one lazily allocated page of counters per sign and exponent.
 #[derive(Debug)]
 struct Counters {
-    /// Each page's index plus one, or 0 if it does not exist.
+    /// For each combination of sign and exponent, the index of its counters in `pages` plus one, or 0 if no such value
+    /// has been counted yet.
     places: Box<[u16; PLACES]>,
     pages: Vec<[u64; BUCKETS_PER_OCTAVE]>,
 }
@@ -38,7 +40,8 @@ impl Counters {
         self.pages[usize::from(*page_number) - 1][bucket] += 1;
     }
 
-    /// Returns the value of least magnitude and the count of each nonempty bucket, in the order of their bit patterns.
+    /// Returns (value, count) for each nonempty bucket, where the value is the one closest to zero that falls into the
+    /// bucket. The buckets are ordered by the bit patterns of those values.
     fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
         // `leading` is a value's sign and exponent. Its place is the number of its page, from 1, or 0 if it has none.
         (0u64..).zip(self.places.iter()).filter(|(_, place)| **place != 0).flat_map(|(leading, place)| {

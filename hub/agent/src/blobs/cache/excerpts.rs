@@ -1,4 +1,5 @@
-//! Excerpts: the bytes of a few small files in a pack, downloaded without the rest of their blocks.
+//! Downloads small files out of a large blob that holds many files (a pack). A blob is normally downloaded in whole
+//! blocks. An *excerpt* is a byte range that is downloaded without the rest of its blocks.
 //!
 //! An excerpt is written to its place in the blob's sparse file, but cannot be verified against the blob's digest, so its
 //! blocks still count as missing. It is read only to copy a file, which is verified against its own digest.
@@ -13,12 +14,15 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tokio::sync::OnceCell;
 
-/// Whole blocks are downloaded instead of an excerpt if the extra bytes are at most the range's size divided by this.
+/// Decides whether a byte range is rounded out to whole blocks for downloading. It is rounded out if the extra bytes
+/// are at most the range's size divided by this number. Otherwise only the range itself is downloaded.
 const WASTE_DIVISOR: u64 = 4;
-/// An upper bound on the size of an excerpt. Rounding a range out to whole blocks adds less than two blocks, so by the
-/// rule of `WASTE_DIVISOR`, any larger range is downloaded as whole blocks.
+/// An upper bound on the size of an excerpt, a byte range that is downloaded without the rest of its blocks. Rounding a
+/// range out to whole blocks adds less than two blocks, so by the rule of `WASTE_DIVISOR`, any larger range is
+/// downloaded as whole blocks.
 const EXCERPT_BYTES_MAX: u64 = 2 * BLOCK_BYTES * WASTE_DIVISOR;
-/// A file below this size is not worth a request of its own, so its excerpt is extended to `EXTENDED_BYTES`.
+/// A file smaller than this is not worth a request of its own. The download is extended to `EXTENDED_BYTES`, so that it
+/// also covers the files that follow in the same blob.
 const TINY_BYTES: u64 = 4 << 10;
 const EXTENDED_BYTES: u64 = 32 << 10;
 
@@ -26,20 +30,22 @@ const EXTENDED_BYTES: u64 = 32 << 10;
 #[derive(Debug)]
 pub struct Excerpt {
     pub range: Range<u64>,
-    /// Set once the excerpt is in the file. Tasks that need it at the same time share one download.
+    /// Set once the range has been written to the blob's file in the cache. Tasks that need the range at the same time
+    /// wait on this, and so share one download.
     pub written: OnceCell<()>,
 }
 
-/// The excerpts of one blob.
+/// The byte ranges of one blob that are downloaded without the rest of their blocks.
 #[derive(Debug, Default)]
 pub(super) struct Excerpts {
     by_range: BTreeMap<(u64, u64), Arc<Excerpt>>,
-    /// The total size of the excerpts that have been written to the blob's file.
+    /// The total size of the ranges that have been written to the blob's file so far.
     pub bytes: u64,
 }
 
 impl Excerpts {
-    /// Returns an excerpt that contains `range`, if possible one that has been written.
+    /// Returns a requested byte range (an excerpt) that contains `range`, or `None` if there is none. An excerpt that
+    /// has finished downloading is preferred.
     fn around(&self, range: &Range<u64>) -> Option<&Arc<Excerpt>> {
         let near = self.by_range.range((range.start.saturating_sub(EXCERPT_BYTES_MAX), 0)..=(range.start, u64::MAX));
         let containing = near.map(|(_, excerpt)| excerpt).filter(|excerpt| excerpt.range.end >= range.end);
@@ -75,12 +81,14 @@ impl Entry {
         Some(excerpt)
     }
 
-    /// Returns whether `range` has been written as a part of an excerpt.
+    /// Returns whether `range` is in the blob's file as part of an excerpt, a download that is not aligned to blocks
+    /// and has not been verified.
     pub fn has_excerpt(&self, range: &Range<u64>) -> bool {
         self.excerpts().around(range).is_some_and(|excerpt| excerpt.written.initialized())
     }
 
-    /// Writes an excerpt to the entry's `file`, except where that would overwrite verified blocks.
+    /// Writes unverified bytes of the blob to its `file` at offset `start`, except where they would overwrite blocks
+    /// that have been verified.
     pub async fn write_excerpt(&self, file: &File, start: u64, contents: &[u8]) -> io::Result<()> {
         let _download_lock = self.download.lock().await;
         let end = start + contents.len() as u64;

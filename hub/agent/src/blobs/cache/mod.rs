@@ -1,4 +1,5 @@
-//! The files of downloaded blobs, and which of their blocks are present.
+//! The agent's disk cache of blobs. It tracks each blob's file, and which blocks of a partly downloaded blob are
+//! present.
 //!
 //! A complete blob is named after its digest. An incomplete one is a sparse file with the suffix `.part`, which does
 //! not survive a restart. All files are read-only, because tasks see them through hard links.
@@ -24,13 +25,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::SystemTime;
 use tokio::sync::OnceCell;
 
-/// On a cache miss, a blob up to this size is downloaded whole. It is also the most that a failed download can lose.
+/// On a cache miss, a blob up to this size is downloaded whole. This is also the largest single download, so a failed
+/// download wastes at most this much.
 pub const WHOLE_BYTES_MAX: u64 = 64 << 20;
 /// The cache shrinks to keep at least this much disk space free.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// On a cache miss in a blob larger than `WHOLE_BYTES_MAX`, the surrounding chunks of this size are downloaded.
 pub const CHUNK_BYTES: u64 = 16 * BLOCK_BYTES;
-/// An upload is kept only if it fits this many times into both the cache and the free disk space.
+/// Limits which of its own uploads the agent keeps in its cache. An upload may be at most the cache's size, and at most
+/// the free disk space, divided by this number.
 const KEPT_DIVISOR: u64 = 4;
 const PARTIAL: &str = "part";
 
@@ -42,13 +45,15 @@ pub struct Cache {
     index: Mutex<Index>,
 }
 
-/// The index of cached blobs. All shards share it, so no operation of a shard may scan all of its entries.
+/// The index of cached blobs. All shards share it behind one lock, so operations that a shard waits for must not scan
+/// all of its entries.
 #[derive(Debug, Default)]
 struct Index {
-    /// Each blob, and when it was last opened. An entry is in use while it has other owners.
+    /// Each cached blob, with the time when it was last opened. A blob is in use, and cannot be evicted, while there
+    /// are other references to its `Arc`.
     entries: BTreeMap<Digest, (SystemTime, Arc<Entry>)>,
     by_age: BTreeSet<(SystemTime, Digest)>,
-    /// The sum of the entries' `charged_bytes`.
+    /// The total size that counts against the cache's limit: the sum of `charged_bytes` over all entries.
     charged_bytes: u64,
 }
 
@@ -80,17 +85,20 @@ impl Index {
 pub struct Entry {
     pub digest: Digest,
     pub bytes: u64,
-    /// Held by the shard that is downloading.
+    /// The lock that a shard holds while it downloads part of this blob, so that other shards do not download the same
+    /// blocks.
     pub download: tokio::sync::Mutex<()>,
-    /// The hashes of the blob's blocks, once a range has been requested.
+    /// The hashes of the blob's blocks, against which partial downloads are verified. They are fetched when a part of
+    /// the blob is first downloaded.
     pub hashes: OnceCell<Vec<BlockHash>>,
     uses: users::Uses,
     excerpts: Mutex<excerpts::Excerpts>,
     /// The path of the complete file.
     path: PathBuf,
-    /// `None` once the blob is complete.
+    /// The state of the download while some blocks are missing. `None` once the blob is complete.
     partial: Mutex<Option<Partial>>,
-    /// What counts against the size of the cache, including a download in progress. Changes only while the index is locked.
+    /// How many bytes of this blob count against the cache's size limit, including a download in progress. It changes
+    /// only while the cache's index is locked.
     charged_bytes: AtomicU64,
 }
 
@@ -139,14 +147,16 @@ impl Cache {
         bytes <= self.bytes_max.min(free) / KEPT_DIVISOR
     }
 
-    /// Returns the size of a blob that this process has verified. A file from an earlier process may be truncated.
+    /// Returns the size of a cached blob, or `None` unless this process has verified the blob. A file that an earlier
+    /// process left may be truncated, so its size cannot be trusted.
     pub fn bytes(&self, digest: &Digest) -> Option<u64> {
         let index = self.index();
         let (_, entry) = index.entries.get(digest)?;
         if entry.uses.is_verified() { Some(entry.bytes) } else { None }
     }
 
-    /// Returns the entry of a blob and its file, which is empty if the blob is new.
+    /// Returns the cache entry of a blob and its open file. If the blob is not cached yet, this creates an entry and a
+    /// sparse file with no data.
     fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
         let mut index = self.index();
         if let Some((_, entry)) = index.entries.get(&digest).filter(|(_, entry)| entry.bytes == bytes).cloned() {
@@ -206,7 +216,7 @@ impl Cache {
     }
 }
 
-/// Deletes a blob's file, whether complete or partial, and the record of its last user.
+/// Deletes a blob's file, whether complete or partial, and the record of the last job that used the blob.
 fn remove_files(path: &Path) {
     let _ = fs::remove_file(path);
     let _ = fs::remove_file(User::path(path));
@@ -238,7 +248,8 @@ impl Entry {
         self.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the blob's file. That of a partial blob is writable, and is shared by all shards that use it.
+    /// Opens the blob's file. While the blob is incomplete, the file is open for writing, and all shards that use the
+    /// blob share one handle.
     fn file(&self) -> io::Result<Arc<File>> {
         let mut partial = self.partial();
         let partial_path = self.path.with_extension(PARTIAL);
@@ -255,7 +266,7 @@ impl Entry {
         file.inspect(|file| partial.file = Arc::downgrade(file))
     }
 
-    /// Returns whether no block is present.
+    /// Returns whether none of the blob's blocks have been downloaded yet.
     pub fn is_blank(&self) -> bool {
         self.partial().as_ref().is_some_and(|partial| !partial.is_present.contains(&true))
     }
@@ -274,7 +285,8 @@ impl Entry {
         start..end_in_blob.max(range.end)
     }
 
-    /// Returns what to request next in order to have `range`, or `None` if all of it is present.
+    /// Returns the next byte range to download in order to have all of `range`, or `None` if all of it is already
+    /// present.
     pub fn next_download(&self, range: &Range<u64>) -> Option<Range<u64>> {
         let partial = self.partial();
         let is_present = &partial.as_ref()?.is_present;

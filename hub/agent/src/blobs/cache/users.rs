@@ -1,5 +1,6 @@
-//! Which jobs have used each cached blob. A blob is verified again for each new job, and its last user is what lets the agent
-//! ask the hub whether it has been deleted.
+//! Tracks which jobs have used each cached blob. A cached blob is verified again for each new job that uses it. The
+//! last such job is also saved on disk, because the agent needs that job's credentials to ask the hub whether the blob
+//! has been deleted.
 
 use super::{Cache, Entry, remove_files};
 use forge_event::{Digest, JobId, ProjectId};
@@ -18,21 +19,25 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-/// Maximum number of jobs for which a blob counts as verified.
+/// The number of recent jobs for which a cached blob is remembered as verified. For any other job, its hash is checked
+/// again.
 const JOBS_MAX: usize = 32;
 
-/// A job that has used a blob, and the proof that the agent has worked on it.
+/// A job that has used a cached blob. `write_query` is the signed query string from the job's assignment, which proves
+/// to the hub that this agent has worked for the job's project.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct User {
     pub project: ProjectId,
     pub job: JobId,
     pub write_query: String,
-    /// Whether one of the job's tasks has written the blob. Such a user is not replaced by later jobs of its project.
+    /// Whether one of this job's tasks wrote the blob. If so, the job remains the blob's recorded user when later jobs
+    /// of the same project read the blob.
     pub is_producer: bool,
 }
 
 impl User {
-    /// Returns where the last user of the blob at this path is saved: in a folder beside the cache.
+    /// Returns the path of the file that records the last job that used the cached file `blob`. Those records are in a
+    /// folder next to the cache.
     pub(super) fn path(blob: &Path) -> PathBuf {
         blob.parent().unwrap_or(blob).with_extension("users").join(blob.file_stem().unwrap_or_default())
     }
@@ -69,12 +74,13 @@ impl Uses {
     }
 }
 
-/// The agent periodically asks the hub, a few blobs at a time, which cached blobs have been deleted. This is the last
-/// blob that it has asked about, or `None` at the start of a pass over the cache.
+/// The position in a pass over the cache, in which the agent asks the hub, a few blobs at a time, which cached blobs
+/// have been deleted. It holds the last blob that the agent has asked about, or `None` at the start of a pass.
 pub type Cursor = Option<(ProjectId, Digest)>;
 
 impl Cache {
-    /// Returns the entry of a blob and its file, for a job. Whatever the file contains has been verified.
+    /// Returns the cache entry of a blob and its open file, for use by the job in `user`. Any data that is already in
+    /// the file has been verified against the digest; a corrupt file is discarded.
     pub fn entry_for(&self, user: &Arc<User>, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
         let (entry, file) = self.entry(digest, bytes)?;
 
@@ -95,10 +101,12 @@ impl Cache {
         Ok((entry, file))
     }
 
-    /// Makes an unnamed file the cached copy of a blob, unless there is one. Its first reader verifies it.
+    /// Turns a temporary file that has no name into the cached copy of a blob, unless the blob is already cached. The
+    /// contents are verified when they are first read.
     ///
     /// # Errors
-    /// If the file cannot be linked, which takes Linux's `O_TMPFILE` and the cache's file system.
+    /// If the file cannot be linked into the cache. It must have been created with Linux's `O_TMPFILE`, on the same
+    /// file system as the cache.
     pub fn adopt(&self, user: &Arc<User>, digest: Digest, file: &File) -> io::Result<()> {
         let bytes = file.metadata()?.len();
         let path = self.folder.join(digest.hex());
@@ -114,7 +122,8 @@ impl Cache {
         entry.note_user(user)
     }
 
-    /// Returns the next blobs to ask the hub about. After the last ones, `cursor` is `None` again.
+    /// Returns the next page of cached blobs, about which the agent asks the hub whether they have been deleted, and
+    /// advances `cursor`. After the last page, `cursor` is `None` again.
     pub fn inventory(&self, cursor: &mut Cursor) -> Option<CachedBlobs> {
         let mut remaining = Vec::new();
         for (_, entry) in self.index().entries.values() {
@@ -160,7 +169,8 @@ impl Cache {
 }
 
 impl Entry {
-    /// Saves `user` as the blob's last user, unless a reader would replace the producer from its own project.
+    /// Records `user` as the last job that used this blob. If the recorded job wrote the blob, and `user` belongs to
+    /// the same project and only reads it, the record is left unchanged.
     fn note_user(&self, user: &Arc<User>) -> io::Result<()> {
         let mut last = self.uses.last.lock().unwrap_or_else(PoisonError::into_inner);
         if !user.is_producer && last.as_ref().is_some_and(|last| last.is_producer && last.project == user.project) {

@@ -1,14 +1,15 @@
-//! Logs a finding when it appears, and only once however many agents of this process share it.
+//! Logs what the agent's checks of its machine find. Each finding is logged when it first appears, and only once even
+//! if several agents in this process report it.
 
 use super::{Check, Subject};
 use crate::machine::{Finding, Level};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// How many probes currently report each finding.
+/// For each finding about the machine, the number of periodic checks (probes) in this process that currently report it.
 static HOLDERS: Mutex<BTreeMap<Check, usize>> = Mutex::new(BTreeMap::new());
 
-/// The current findings of one probe.
+/// The findings that one periodic check of the machine (a probe) currently reports, and that have been logged.
 #[derive(Default)]
 pub struct Logged(Vec<Check>);
 

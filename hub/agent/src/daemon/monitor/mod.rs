@@ -1,7 +1,9 @@
-//! The monitor: the probes with which an agent learns about its machine, at start-up and then every few seconds.
+//! The monitor runs probes: checks of the agent's machine, such as its sandbox, disk and GPUs. They run at start-up and
+//! then every few seconds.
 //!
-//! A probe returns findings and names software. The agent logs the findings that are new, and starts another session if
-//! its offer has changed. `forge doctor` runs the same probes once.
+//! A probe returns its findings and the names of the software that it has found. The agent logs the findings that are
+//! new. If the capabilities that it offers have changed, it starts a new session with the hub. `forge doctor` runs the
+//! same probes once.
 
 mod logged;
 pub mod network;
@@ -25,14 +27,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// The pause between two runs of a probe.
+/// The pause between two runs of a probe, which is a periodic check of the agent's machine.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The pause is at least this long for each agent of the process, so that thousands of agents cost no more than ten.
+/// If one process runs many agents, the pause between two runs of a check of the machine is at least this long per
+/// agent. Thousands of agents then cost no more than ten.
 const INTERVAL_PER_AGENT: Duration = Duration::from_secs(1);
-/// A probe that takes longer counts as hung. The programs that probes run time out sooner.
+/// A check of the machine that takes longer than this is reported as hung. The external programs that checks run have
+/// shorter timeouts.
 const PROBE_DEADLINE: Duration = Duration::from_secs(75);
 
-/// What a probe examines.
+/// The part of the agent's machine or setup that a check examines.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(into = "&str")]
 pub enum Subject {
@@ -65,7 +69,7 @@ impl From<Subject> for &'static str {
     }
 }
 
-/// A finding and its subject.
+/// One result of examining the agent's machine: what was examined, and what was found.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 pub struct Check {
     pub subject: Subject,
@@ -73,7 +77,8 @@ pub struct Check {
     pub finding: Finding,
 }
 
-/// Examines the machine, and adds to the list the software that the agent can offer. May block, even for ever.
+/// A function that checks one aspect of the machine and returns its findings. It appends any software that the agent
+/// can offer to its second argument. It may block, even for ever.
 type Examine = dyn Fn(&AgentConfig, &mut Vec<String>) -> Vec<Finding> + Send + Sync;
 
 #[derive(Default)]
@@ -100,10 +105,11 @@ impl Probe {
             Ok(Ok(outcome)) => self.outcome = outcome,
             Ok(Err(_thread_gone)) => {
                 let remedy = "check that the agent's user has not reached its limit on processes (`ulimit -u`)";
-                self.outcome.findings = vec![Finding::warning("a probe could not be completed", remedy)];
+                self.outcome.findings =
+                    vec![Finding::warning("this check of the machine could not be completed", remedy)];
             }
             Err(_timed_out) => {
-                let summary = format!("a probe did not finish within {} s", PROBE_DEADLINE.as_secs());
+                let summary = format!("this check of the machine did not finish within {} s", PROBE_DEADLINE.as_secs());
                 let remedy = "look in `dmesg` for a hung driver, or a hung file system that is on the PATH";
                 self.outcome = Outcome { findings: vec![Finding::error(summary, remedy)], software: Vec::new() };
                 self.overdue = Some(running);
@@ -130,7 +136,7 @@ impl Probe {
     }
 }
 
-/// The probes of one agent.
+/// Runs the checks (probes) with which an agent examines its machine, such as its sandbox, disk, GPUs and software.
 pub struct Monitor {
     config: Arc<AgentConfig>,
     pub(super) storage: Arc<Storage>,
@@ -138,7 +144,8 @@ pub struct Monitor {
 }
 
 impl Monitor {
-    /// Returns the monitor of an agent with this configuration. Its probes work in `scratch`.
+    /// Returns a monitor with the standard checks for an agent with this configuration. Checks that need files create
+    /// them in `scratch`.
     pub fn new(config: AgentConfig, scratch: &Path) -> Monitor {
         let mut monitor =
             Monitor { storage: Storage::new(&config.data).into(), config: Arc::new(config), probes: Vec::new() };
@@ -146,7 +153,8 @@ impl Monitor {
         monitor
     }
 
-    /// Adds a probe. `examine` returns its findings, and appends the software that it has found to its second argument.
+    /// Adds a periodic check of the machine. `examine` returns its findings, and appends the software that it has found
+    /// to its second argument.
     pub(super) fn add(
         &mut self,
         subject: Subject,
@@ -168,7 +176,8 @@ impl Monitor {
         self.probes.iter().flat_map(Probe::checks).collect()
     }
 
-    /// Publishes the first offer once all probes have run, and from then on every change. Never returns.
+    /// Runs all checks of the machine once and publishes the agent's capabilities to `offers`. Then repeats the checks
+    /// periodically, and publishes the capabilities again whenever they change. Never returns.
     pub(super) async fn watch(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
         self.run_once().await;
         let Monitor { config, mut probes, .. } = self;
@@ -202,7 +211,7 @@ impl Monitor {
     }
 }
 
-/// Logs the software, volumes and GPUs that an offer has lost or gained.
+/// Logs the software, volumes and GPUs that the agent has stopped or started offering to the hub.
 fn log_change(before: &Capabilities, after: &Capabilities) {
     let items = |offer: &Capabilities| {
         let volumes = offer.commands.volumes.iter().map(|(_, name)| format!("volume {name}"));
@@ -212,10 +221,10 @@ fn log_change(before: &Capabilities, after: &Capabilities) {
     let lost = Vec::from_iter(&items(before) - &items(after));
     let gained = Vec::from_iter(&items(after) - &items(before));
     if !lost.is_empty() {
-        tracing::warn!("no longer offering {}", lost.join(", "));
+        tracing::warn!("this agent is no longer offering {} to jobs", lost.join(", "));
     }
     if !gained.is_empty() {
-        tracing::info!("now offering {}", gained.join(", "));
+        tracing::info!("this agent is now offering {} to jobs", gained.join(", "));
     }
 }
 
@@ -234,7 +243,10 @@ mod tests {
             vec![Finding::ok("back")]
         });
         for _ in 0..2 {
-            assert_eq!(monitor.run_once().await[0].finding.summary, "a probe did not finish within 75 s");
+            assert_eq!(
+                monitor.run_once().await[0].finding.summary,
+                "this check of the machine did not finish within 75 s"
+            );
         }
         tokio::time::resume();
         barrier.wait();

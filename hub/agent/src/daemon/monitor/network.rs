@@ -16,13 +16,16 @@ use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(10);
-/// A smaller difference between the clocks is not reported. It exceeds the time that a response can take.
+/// The largest difference between this machine's clock and the hub's that is not reported. It is longer than the hub's
+/// response can take, so network delay cannot cause a warning.
 const SKEW_MAX: Duration = Duration::from_secs(60);
-/// How often a running agent repeats [`over_http`], and how often while that finds a problem.
+/// How often a running agent checks the nodes' REST ports and its clock with [`over_http`]. While that finds a problem,
+/// it uses the shorter `RETRY_INTERVAL`.
 const INTERVAL: Duration = Duration::from_secs(3600);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tries each node as an agent would: for a session, and for files. It neither enrols nor disturbs a running agent.
+/// Checks whether an agent on this machine can reach each node, both to open a session and to transfer files. The check
+/// does not enrol an agent, and does not disturb one that is running.
 pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub>) -> Vec<Check> {
     if let Some(preferred) = preferred
         && !hubs.is_empty()
@@ -64,9 +67,9 @@ fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
 async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
     match fleet.dialer().connect_to(&Identity::generate(), ALPN_ENROL, hubs, hub).await {
         Ok(connection) => {
-            let tunnelled = format!("sessions reach {} through a tunnel", hub.url);
+            let tunnelled = format!("the agent can connect to {} through a WebSocket tunnel", hub.url);
             let finding = if !connection.is_tunnelled() {
-                Finding::ok(format!("sessions reach {} over UDP", hub.address))
+                Finding::ok(format!("the agent can connect to {} over UDP", hub.address))
             } else if hub.address.is_empty() {
                 Finding::ok(tunnelled)
             } else {
@@ -81,7 +84,8 @@ async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
     }
 }
 
-/// Turns the errors about single nodes into warnings if another node works.
+/// Converts the findings about individual nodes to network checks. If at least one node is reachable, errors about the
+/// others are downgraded to warnings.
 fn any_suffices(mut findings: Vec<Finding>) -> Vec<Check> {
     if findings.iter().any(|finding| finding.level < Level::Error) {
         for finding in &mut findings {
@@ -91,7 +95,8 @@ fn any_suffices(mut findings: Vec<Finding>) -> Vec<Check> {
     findings.into_iter().map(|finding| Check { subject: Subject::Network, finding }).collect()
 }
 
-/// Tries the REST port of each node, through which files travel, and compares the clocks.
+/// Checks that each node's REST port, which is used for file transfers, is reachable. Also compares this machine's
+/// clock with the hub's.
 async fn over_http(urls: &[String]) -> Vec<Check> {
     let answers = join_all(urls.iter().map(|url| ask(url))).await;
     let findings = urls.iter().zip(&answers).map(|(url, answer)| match answer {
@@ -115,8 +120,9 @@ pub async fn clock(url: &str) -> Option<Check> {
     ask(url).await.ok()?
 }
 
-/// Sends a request without credentials, and returns what the response says about the clock. The certificate is not
-/// verified, since that is what fails under a wrong clock.
+/// Requests `/livez` from the node at `url`, without credentials, and compares the response's date with this machine's
+/// clock. Returns `Ok(None)` if the response has no date. The certificate is not verified, because a wrong clock would
+/// make that fail.
 async fn ask(url: &str) -> Result<Option<Check>, String> {
     let cause = |error| cause_of(&error);
     let request = unverified_client().map_err(cause)?.get(format!("{url}/livez")).timeout(RESPONSE_DEADLINE);
@@ -150,8 +156,9 @@ fn compare(own: SystemTime, hub: SystemTime) -> Finding {
     )
 }
 
-/// Logs what [`over_http`] finds. `connected` waits for a session and returns the known nodes: without a session, the
-/// reconnect loop already says what is wrong. Never returns.
+/// Periodically checks the nodes' REST ports and the clock, and logs what it finds. Never returns. `connected` waits
+/// until the agent has a session, and returns the known nodes. Nothing is checked without a session, because the
+/// reconnect loop then already logs the problem.
 pub(in crate::daemon) async fn watch<F: Future<Output = Vec<HubAddress>>>(connected: impl Fn() -> F) {
     let mut logged = Logged::default();
     loop {

@@ -1,4 +1,5 @@
-//! The list of what an agent examines. While nothing changes, a probe only reads metadata.
+//! The standard checks (probes) with which an agent examines its machine. They are cheap to repeat: while nothing
+//! changes, a probe reads only metadata.
 
 use super::{Monitor, Subject};
 use crate::daemon::config::AgentConfig;
@@ -66,18 +67,19 @@ fn resources(config: &AgentConfig) -> Vec<Finding> {
     let offered = format!("{} and {} of memory", counted(config.cpus.into(), "CPU"), size(config.memory_bytes));
     if machine::has_shrunk() {
         let summary = format!("the machine's limits have been lowered since the agent started with {offered}");
-        return vec![Finding::warning(summary, "restart the agent if that is now too much")];
+        return vec![Finding::warning(summary, "restart the agent if it offers more than the machine now allows")];
     }
     vec![Finding::ok(offered)]
 }
 
-/// Reports whether the owner's launcher is on the `PATH`.
+/// Reports whether the launcher, a program that the agent's owner has configured to wrap every command, is on the
+/// `PATH`.
 fn launcher(program: &str) -> Finding {
     match runner::on_path(program, &std::env::var("PATH").unwrap_or_default()).next() {
         Some(path) => Finding::ok(format!("launcher at {}", path.display())),
         None => Finding::error(
             format!("the launcher `{program}` is missing or not executable"),
-            "install it, or correct --launcher",
+            "install the launcher, or correct --launcher",
         ),
     }
 }

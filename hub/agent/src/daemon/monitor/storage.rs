@@ -1,4 +1,4 @@
-//! The probes of an agent's data directory, which has its identity, its caches and the scratch space of its tasks.
+//! Checks an agent's data directory, which holds its identity, its caches and the scratch space of its tasks.
 
 use crate::data_dir::location::is_on_local_disk;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
@@ -47,7 +47,8 @@ impl Storage {
         }
     }
 
-    /// Returns whether the directory can be written right now. Unless something is amiss, that takes microseconds.
+    /// Returns whether the data directory can be written right now. The check takes microseconds unless it finds a
+    /// problem.
     pub fn check(&self) -> bool {
         let is_usable = || *self.is_usable.borrow();
         // Run the slower, full examination only if a quick test finds a problem. A missing key file counts as one,
@@ -124,7 +125,10 @@ pub fn restore_identity(data: &Location, key: &Identity, stored: &Stored) -> Opt
     }
     let summary = format!("the agent's identity was deleted from {}", folder.display());
     if !folder.parent().is_some_and(Path::exists) {
-        return Some(Finding::error(summary, "create that directory again, and the agent will restore it"));
+        return Some(Finding::error(
+            summary,
+            "create the data directory again, and the agent will restore its key and state there",
+        ));
     }
     let restore = || -> Result<(), Box<dyn Error>> {
         disk::private_folder(folder)?;
@@ -137,10 +141,13 @@ pub fn restore_identity(data: &Location, key: &Identity, stored: &Stored) -> Opt
         Ok(())
     };
     Some(match restore() {
-        Ok(()) => Finding::warning(format!("{summary}, and has been restored"), "keep cleaners out of that directory"),
+        Ok(()) => Finding::warning(
+            format!("{summary}, and has been restored"),
+            "exclude the agent's data directory from cleanup tools such as systemd-tmpfiles",
+        ),
         Err(error) => Finding::error(
             format!("{summary}, and cannot be restored: {}", with_causes(&*error)),
-            "make that directory writable before the agent restarts",
+            "make the data directory writable before the agent restarts",
         ),
     })
 }

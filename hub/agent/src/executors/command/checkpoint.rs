@@ -11,7 +11,8 @@ use forge_event::{Digest, FailureCode};
 use forge_tasks::command::{EntryKind, Invocation, Outcome, checkpoint};
 use std::os::unix::fs::FileExt;
 
-/// Stores the checkpoint paths and the outputs so far. Returns [`Outcome::Checkpointed`], or why the task fails.
+/// Uploads a task's checkpoint files, together with the outputs that it has written so far, as one blob. Returns
+/// [`Outcome::Checkpointed`], or the outcome that explains why the checkpoint cannot be saved and the task fails.
 ///
 /// # Errors
 /// If the agent's disk fails, or the task is cancelled.

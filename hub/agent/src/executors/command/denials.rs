@@ -1,14 +1,15 @@
-//! Names the remedy if a task may have failed because of what its sandbox lacks.
+//! Adds a note to a failed task's stderr if a restriction of its sandbox may have caused the failure. The note says how
+//! to avoid the restriction.
 //!
-//! Landlock can give a task neither a `/dev/shm` of its own, nor `chmod` for just its own files. Allowing them would expose
-//! the shared memory and the files of the agent's user.
+//! For example, Landlock cannot give a task a `/dev/shm` of its own, and cannot allow `chmod` for just the task's own
+//! files. Allowing either in general would expose the shared memory and the files of the agent's user.
 
 use crate::attempt::{Logs, Stream};
 use crate::runner::{Isolation, Workspace};
 use forge_contract::adapter::Fault;
 use forge_tasks::command::{ClientPaths, EntryKind, InputFile, Outcome};
 
-/// How much of the end of stderr is searched.
+/// How many bytes at the end of a failed task's stderr are searched for signs that the sandbox denied something.
 const TAIL_BYTES: u64 = 4096;
 const OPEN_MPI_DENIAL: &str = "socket() failed with errno=1";
 const LANDLOCK_NOTE: &str = "forge: this agent cannot create user namespaces, so its sandbox denies localhost, /tmp, /dev/shm (which multiprocessing \
@@ -33,7 +34,8 @@ pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(
     Ok(())
 }
 
-/// Adds a note to the stderr of a task whose error names one of the client's folders that its sandbox does not have.
+/// Adds a note to the stderr of a failed task if its error mentions an absolute path on the client's machine that the
+/// sandbox could not provide. The note suggests relative paths.
 pub fn explain_paths(
     wanted: Option<&ClientPaths>,
     workspace: &Workspace,
@@ -42,21 +44,23 @@ pub fn explain_paths(
 ) -> Result<(), Fault> {
     let Some(wanted) = wanted.filter(|_| !outcome.is_success()) else { return Ok(()) };
     let text = error_text(outcome, logs)?;
-    // A call's own copy has the client's path at the end of a longer one.
+    // Ignore a match that is the end of a longer path. The path of a Python call's own copy of the folder ends with the
+    // client's path.
     let is_named = |path: &str| text.match_indices(path).any(|(at, _)| !text[..at].ends_with(char::is_alphanumeric));
     let mut lacking = wanted.folders.iter().filter(|folder| !workspace.client_paths().folders.contains(folder));
     let Some(folder) = lacking.find(|folder| is_named(&format!("{}/", folder.path))) else { return Ok(()) };
     let reason = if workspace.isolation().has_namespaces() {
         "that path overlaps with the system, the job's software or a volume"
     } else {
-        "its sandbox has no namespaces"
+        "its sandbox has no namespaces, which it needs to mount a folder at another path"
     };
     let note =
         format!("forge: this agent cannot show your folder at {}, because {reason}; use relative paths\n", folder.path);
     logs.of(Stream::Stderr).append(note.as_bytes())
 }
 
-/// Tells a task that runs as root that its placeholders are not regular files.
+/// Adds a note to the stderr of a task that runs as root, if some of its input files were not sent and are only
+/// placeholders. Root can open any file, so its placeholders are broken links instead of unreadable files.
 pub fn note_placeholders(inputs: &[InputFile], workspace: &Workspace, logs: &Logs) -> Result<(), Fault> {
     if workspace.ignores_permissions()
         && let Some(file) = inputs.iter().find(|file| matches!(file.entry.kind, EntryKind::Placeholder { bytes: 1.. }))
@@ -70,7 +74,7 @@ pub fn note_placeholders(inputs: &[InputFile], workspace: &Workspace, logs: &Log
     Ok(())
 }
 
-/// Returns the end of a task's stderr, and its exception.
+/// Returns the last bytes of a task's stderr, followed by the text of its Python exception if it raised one.
 fn error_text(outcome: &Outcome, logs: &Logs) -> Result<String, Fault> {
     let stderr = logs.of(Stream::Stderr);
     let tail = stderr.read(stderr.written().saturating_sub(TAIL_BYTES))?;

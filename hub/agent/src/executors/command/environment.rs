@@ -1,4 +1,4 @@
-//! The command line and the environment of a task, and the reason if it does not start.
+//! Builds the command line and the environment variables of a task, and explains why its program could not be started.
 
 use super::sandboxes::Provided;
 use crate::attempt::Identity;
@@ -33,7 +33,7 @@ const THREAD_COUNTS: &str = "BLIS_NUM_THREADS CARGO_BUILD_JOBS CMAKE_BUILD_PARAL
     JULIA_NUM_THREADS LOKY_MAX_CPU_COUNT MC_CORES MKL_NUM_THREADS NUMBA_NUM_THREADS NUMEXPR_NUM_THREADS \
     OMP_NUM_THREADS OPENBLAS_NUM_THREADS POLARS_MAX_THREADS PYTHON_CPU_COUNT RAYON_NUM_THREADS \
     R_DATATABLE_NUM_THREADS TF_NUM_INTRAOP_THREADS TOKIO_WORKER_THREADS VECLIB_MAXIMUM_THREADS";
-/// The thread counts whose libraries follow `OMP_NUM_THREADS` if they are not set.
+/// The thread-count variables of libraries that fall back to `OMP_NUM_THREADS` when their own variable is not set.
 const OPENMP_FOLLOWERS: [&str; 4] =
     ["BLIS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "OPENBLAS_NUM_THREADS"];
 /// The part of a task's memory that a garbage-collected heap may take. The rest is for code, stacks and buffers.
@@ -97,7 +97,8 @@ fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> Vec<(String, S
     variables.map(|(name, value)| (name.into(), value)).into()
 }
 
-/// The launcher and the environment variables that all tasks of an agent start with.
+/// What all tasks of an agent start with: the environment variables that they inherit, and the wrapper program
+/// (launcher), if the agent's owner has configured one.
 #[derive(Debug)]
 pub struct Environment {
     /// A wrapper program and its arguments, which are prepended to each task's command line.
@@ -141,7 +142,8 @@ impl Environment {
         paths
     }
 
-    /// Returns how to start a task. The job's own variables take precedence, except for its choice of GPUs.
+    /// Returns the command line and the environment with which to start a task. The job's `own_variables` override the
+    /// agent's, except for the variable that selects the visible GPUs and those that identify the attempt.
     pub fn program(
         &self,
         argv: &[String],
@@ -155,7 +157,8 @@ impl Environment {
         let mut variables =
             BTreeMap::from_iter(THREAD_COUNTS.split(' ').map(|name| (name.to_owned(), reserved.cpus.to_string())));
         if let Some(submitter) = &provided.submitter {
-            // As under Slurm, the user's own thread counts apply. Setting a follower would override `OMP_NUM_THREADS`.
+            // As under Slurm, the thread counts that the user has exported apply. The variables of libraries that fall
+            // back to `OMP_NUM_THREADS` are not set either, because they would override the user's value.
             let is_exported = |name: &str| submitter.variables.iter().any(|(exported, _)| exported == name);
             variables.retain(|name, _| !is_exported(name) && !OPENMP_FOLLOWERS.contains(&name.as_str()));
         }
@@ -227,38 +230,50 @@ impl Environment {
         let why = match (errno, input_file) {
             _ if workspace.runs_in_place() => errno.to_string(),
             (Errno::NOENT, None) if workspace.has_image() => {
-                "the image does not have it, or lacks its interpreter".into()
+                "the image does not have this program, or lacks its interpreter".into()
             }
             (Errno::NOENT, Some(_)) if workspace.has_image() && !is_bare_name => {
                 "the image does not have its interpreter or dynamic loader".into()
             }
             (Errno::NOENT, Some(_)) if is_bare_name => {
-                format!("it is not on the agent's PATH, and the input of that name is `./{name}`")
+                format!("the program is not on the agent's PATH; to run the input file of that name, write `./{name}`")
             }
             (Errno::NOENT, Some(file)) => {
                 let mut head = Vec::new();
                 let _ = file.take(INTERPRETER_BYTES_MAX).read_to_end(&mut head);
                 match String::from_utf8_lossy(&head).strip_prefix("#!").and_then(|rest| rest.split('\n').next()) {
-                    Some(line) if line.ends_with('\r') => "it has Windows line endings".into(),
+                    Some(line) if line.ends_with('\r') => {
+                        "the script has Windows line endings (CRLF), which break its `#!` line; convert them to LF"
+                            .into()
+                    }
                     Some(line) => format!("its interpreter {:?} is not in the agent's sandbox", line.trim()),
-                    None => "the agent does not have its dynamic loader".into(),
+                    None => {
+                        "the agent does not have the program's dynamic loader; link it statically, or run it in an \
+                         image"
+                            .into()
+                    }
                 }
             }
             (Errno::NOENT | Errno::ACCESS, _) if is_bare_name => match self.find(name) {
                 Some(path) => {
-                    format!("the sandbox's user cannot reach {} or what it refers to", path.display())
+                    format!(
+                        "the sandbox's user cannot reach {}, or an interpreter or link target that this program needs",
+                        path.display()
+                    )
                 }
-                None => "it is not on the agent's PATH".into(),
+                None => "the program is not on the agent's PATH".into(),
             },
             (Errno::NOENT | Errno::ACCESS, None) if name.starts_with('/') => {
                 "the agent's sandbox has no such program".into()
             }
-            (Errno::NOENT, None) => "it is not among the task's inputs".into(),
-            (Errno::ACCESS, Some(_)) => "it is not executable".into(),
+            (Errno::NOENT, None) => "the file is not among the task's inputs".into(),
+            (Errno::ACCESS, Some(_)) => "the file is not executable".into(),
             (Errno::NOEXEC, _) => {
-                format!("it was not built for {} on {}", std::env::consts::OS, std::env::consts::ARCH)
+                format!("the program was not built for {} on {}", std::env::consts::OS, std::env::consts::ARCH)
             }
-            (Errno::TOOBIG, _) => "an argument or a variable is too long".into(),
+            (Errno::TOOBIG, _) => {
+                "an argument or a variable is too long for the operating system's limit on starting a program".into()
+            }
             _ => errno.to_string(),
         };
         Stop::failed(code, format!("cannot run `{name}`: {why}"))

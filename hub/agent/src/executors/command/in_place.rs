@@ -1,4 +1,5 @@
-//! Tasks that run in their submitter's folder: the proof that this machine shares it, and their environment.
+//! Supports tasks that run directly in their submitter's folder on a shared file system ("in place"). It checks that
+//! this machine really sees that folder, and restores the submitter's environment variables.
 
 use crate::attempt::AgentHost;
 use crate::machine::mounts;
@@ -14,19 +15,22 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
-/// How often a marker is looked for, and at what interval. A network file system may show it late.
+/// How many times the agent looks for the marker file that the client wrote to prove that its folder is shared. A
+/// network file system may show a new file late. `LOOK_INTERVAL` is the pause between two looks.
 const LOOKS_MAX: u32 = 15;
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum size of an unpacked environment. Linux allows about twice as much.
+/// The maximum size of the submitter's environment variables after decompression. Linux allows about twice as much.
 const ENVIRONMENT_BYTES_MAX: u64 = 1 << 20;
-/// The variables that describe the submitter's machine, and that the agent does not set itself.
+/// Environment variables that describe the submitter's machine, and would be wrong on the agent's. They are removed
+/// from the environment that a task inherits from its submitter.
 const OF_MACHINE: [&str; 7] =
     ["GPU_DEVICE_ORDINAL", "HIP_VISIBLE_DEVICES", "HOSTNAME", "ROCR_VISIBLE_DEVICES", "TEMP", "TMP", "XDG_RUNTIME_DIR"];
 
-/// Checks that this machine has the submitter's own folder, and not only one with the same path.
+/// Checks that this machine sees the submitter's actual folder, and not a different folder or a copy at the same path.
+/// It does so by finding a marker file that the client wrote there.
 ///
 /// # Errors
-/// `folder_not_shared`, or if `host` cancels.
+/// `folder_not_shared` if the marker is not found, or [`Stop::Cancelled`] if the shard is cancelled.
 pub fn check_folder(in_place: &InPlace, host: &mut dyn AgentHost) -> Result<(), Stop> {
     let marker = Marker::parse(&in_place.marker).ok_or(Stop::BadPayload)?;
     let folder = Path::new(&in_place.folder);
@@ -34,7 +38,12 @@ pub fn check_folder(in_place: &InPlace, host: &mut dyn AgentHost) -> Result<(), 
     for _ in 0..LOOKS_MAX {
         match find(marker, folder) {
             Ok(()) => return Ok(()),
-            Err(error) => why = format!("its `{}` is not the client's: {error}", marker.file_name()),
+            Err(error) => {
+                why = format!(
+                    "the marker file `{}` that the client wrote there could not be confirmed: {error}",
+                    marker.file_name()
+                )
+            }
         }
         host.progress(0, 1)?;
         std::thread::sleep(LOOK_INTERVAL);
@@ -57,11 +66,15 @@ fn find(marker: Marker, folder: &Path) -> io::Result<()> {
     let expected = marker.line();
     let mut found = vec![0; expected.len()];
     let has_token = file.read_exact_at(&mut found, marker.offset).is_ok() && found == expected.as_bytes();
-    if has_token && file.metadata()?.ino() == marker.inode { Ok(()) } else { Err(io::Error::other("it is a copy")) }
+    if has_token && file.metadata()?.ino() == marker.inode {
+        Ok(())
+    } else {
+        Err(io::Error::other("it is a copy of the client's file, not the original"))
+    }
 }
 
-/// Returns the submitter's variables, which are packed among those of the job, except those of their machine or of an
-/// allocation.
+/// Returns the environment variables that the submitter had, which travel compressed in one of the job's variables.
+/// Variables that describe the submitter's machine or Slurm allocation are left out.
 ///
 /// # Errors
 /// [`Stop::BadPayload`].

@@ -1,4 +1,4 @@
-//! Executor for the `command` kind: runs a user's program in the sandbox, and collects what it leaves behind.
+//! Executor for the `command` kind: runs a user's program in the sandbox, and collects its logs and output files.
 //!
 //! A program that fails is an ordinary result. A shard fails only if this machine cannot start the program.
 
@@ -33,19 +33,23 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// How long a workspace is kept: longer than the hub takes to send a job's next task.
+/// How long the sandbox and working directory of a finished task are kept for reuse by the same job's next task. This
+/// is longer than the hub takes to send that task.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Runs the commands of one agent. An agent whose owner allows commands registers it by itself.
+/// The executor that runs users' own programs on an agent. The agent registers it automatically if its owner allows
+/// commands.
 #[derive(Debug)]
 pub struct Commands {
     sandboxes: Arc<Sandboxes>,
-    /// The programs that running tasks and idle workspaces hold.
+    /// The loaded descriptions of jobs' programs, each with the blob range that it came from. The references are weak,
+    /// so a description lives only while a running task or an idle workspace uses it.
     programs: Mutex<Vec<(Slice, Weak<Program>)>>,
     idle: Arc<Idle<Kept>>,
 }
 
-/// An idle workspace with its key, and the program, software and volumes that have to outlive it.
+/// A task's sandbox and working directory (its workspace) that is kept for reuse. It comes with the settings that it
+/// was created for, and with the program, software and volumes that must stay alive as long as it does.
 type Kept = (Key, Workspace, Arc<Program>, Provided);
 
 /// The settings that are fixed when a workspace is created. Tasks with the same key can reuse the workspace.
@@ -61,7 +65,8 @@ struct Key {
 }
 
 impl Key {
-    /// Returns the key of one task. `slice` is where `program` is stored.
+    /// Returns the settings that one task needs its workspace to have. `slice` is the blob range in which `program` is
+    /// stored.
     fn new(
         job: JobId,
         slice: Slice,
@@ -85,7 +90,8 @@ impl Key {
 }
 
 impl Commands {
-    /// Returns the executor of the agent with this configuration, whose policy replaces that of `sandbox`.
+    /// Creates the executor of commands for an agent. Tasks run in `sandbox`, but under the policy in `config` instead
+    /// of the sandbox's own.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Commands {
         Commands {
             sandboxes: Arc::new(Sandboxes::new(config, sandbox)),
@@ -145,7 +151,8 @@ impl Commands {
         self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
     }
 
-    /// Turns a report into a result, stores the checkpoint if the program has saved one, and fills `found_outputs`.
+    /// Converts the sandbox's report on a finished program into the task's result. It also uploads the checkpoint if
+    /// the program has saved one, and puts the output files that it finds into `found_outputs`.
     fn conclude(
         &self,
         report: Report,
@@ -366,7 +373,8 @@ impl Capture<'_> {
         Ok(if mask.is_empty() { log.append(bytes) } else { log.append(&mask.push(bytes, chunk)) }?)
     }
 
-    /// Passes on what looked like the start of a secret when the output ended.
+    /// Ends both logs. It appends any trailing bytes that were held back because they could have been the start of a
+    /// secret.
     pub fn finish(&mut self) -> Result<(), Stop> {
         (0..2).try_for_each(|stream| self.append(stream, &[], Chunk::Last))
     }
@@ -396,7 +404,8 @@ impl Observer for Capture<'_> {
     }
 }
 
-/// Returns the folders of the `shared` inputs that hold any of a task's own `paths`. `shared` is sorted by path.
+/// Returns the folders among the job's `shared` inputs in which a task has files of its own, such as inputs and
+/// outputs, at the given `paths`. Those folders must be writable. `shared` is sorted by path.
 pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<Item = &'p str>) -> BTreeSet<String> {
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");

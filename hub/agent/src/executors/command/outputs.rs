@@ -1,4 +1,5 @@
-//! Finds the tree of a task's outputs: those that it has declared and, in a writable copy, all of its changes.
+//! Finds a task's output files. These are the files that its job declares as outputs and, if the task ran in a writable
+//! copy of the client's folder, everything that it changed there.
 
 use crate::attempt::{Contents, KeptFolder, OutputFile};
 use crate::runner::workdir::Workdir;
@@ -19,15 +20,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// A file up to this size is read at once, so that it does not hold a file descriptor while it waits for its upload.
 const READ_BYTES_MAX: u64 = 64 << 10;
-/// A task with more outputs keeps its workspace until they have been uploaded.
+/// The most output files of one task that are held open while they wait for their upload. If a task has more, its
+/// working directory is kept until the upload is done, and each file is opened when it is needed.
 const OPEN_MAX: usize = 128;
-/// An upper bound on the size of an encoded entry, without its path and its target.
+/// An upper bound on the size of one entry in the encoded listing of a task's outputs, not counting the entry's path
+/// and link target.
 const ENTRY_BYTES_MAX: usize = 100;
-/// Number of other files that are named if an output is missing.
+/// If a declared output is missing, the error lists at most this many of the files that the task did write.
 const WRITTEN_MAX: usize = 8;
-/// Maximum number of links in a row that are followed.
+/// The longest chain of symbolic links that is followed when an output is a link.
 const HOPS_MAX: usize = 8;
-/// The errors of the system that a task can cause, if only by replacing a file while it is being opened.
+/// The errors that a task itself can cause when the agent reads its outputs, for example by making a file unreadable or
+/// by replacing it while it is being opened. They are not the agent's fault.
 const TASK_ERRORS: [Errno; 8] = [
     Errno::ACCESS,
     Errno::PERM,
@@ -39,7 +43,8 @@ const TASK_ERRORS: [Errno; 8] = [
     Errno::AGAIN,
 ];
 
-/// An entry of the tree and, for a file, the path in the workspace that has its contents.
+/// A file, folder or link that was found among a task's outputs. For a file, `source` is the path in the task's
+/// workspace from which its contents are read.
 pub struct Found {
     pub entry: TreeEntry,
     pub source: Option<String>,
@@ -59,8 +64,11 @@ impl Found {
     }
 }
 
-/// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything. Each of the `required`
-/// patterns must match something. In a writable copy, every other change that can be kept is returned too.
+/// Finds the task's outputs that match `patterns`. If the task ran in a writable copy of the client's folder,
+/// everything else that it changed there is included too, as far as it can be stored.
+///
+/// Returns the outputs, sorted by path, and the outcome with which the task fails if there is a problem with them. For
+/// example, each of the `required` patterns must match something.
 ///
 /// # Errors
 /// `scratch_unreadable` for an error that the task cannot have caused.
@@ -112,8 +120,8 @@ pub fn lost_changes(workdir: &Workdir, outputs: &[Found]) -> Vec<String> {
     paths
 }
 
-/// Returns the outcome for the first declared output that is unfinished: a killed process had it open for writing.
-/// `open_files` has the device and inode numbers of such files.
+/// Checks whether a declared output may be incomplete, because a process had it open for writing when it was killed. If
+/// so, returns the outcome with which the task fails. `open_files` has the device and inode numbers of such files.
 ///
 /// The file that receives `stdout` is exempt, because every process inherits it, even a server that prints nothing.
 pub(super) fn unfinished(
@@ -151,10 +159,11 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
     Ok(Outcome::MissingOutput { pattern: pattern.to_string(), written, written_count: paths.len() as u32 })
 }
 
-/// Prepares the outputs for their upload, and returns the workspace unless they still need it.
+/// Opens or reads a task's output files, ready for their upload. Also returns the workspace for reuse, or `None` if the
+/// files must stay in it until they have been uploaded.
 ///
 /// # Errors
-/// `scratch_unreadable`.
+/// `scratch_unreadable` if a file cannot be opened or read.
 pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
     let folder = Arc::new(Mutex::new(workspace));
 
@@ -193,7 +202,7 @@ impl KeptFolder for Mutex<Workspace> {
 struct Search<'a> {
     workspace: &'a Workspace,
     patterns: &'a [Pattern],
-    /// The matching files and links, and the matching folders that have none.
+    /// The paths that match the output patterns: files, links, and those folders that contain no other match.
     matches: BTreeMap<String, FileType>,
     /// The folders that lead to the entries in `matches`.
     folders: BTreeSet<String>,
@@ -222,7 +231,8 @@ impl<'a> Search<'a> {
         Ok(search)
     }
 
-    /// Records a task's changes to its copy, and the inputs that a pattern names exactly.
+    /// Records as outputs everything that a task has changed in its writable copy of the client's folder, and also any
+    /// input that an output pattern names exactly.
     fn add_changes(&mut self, workdir: &Workdir) {
         for (path, kind) in workdir.changes() {
             match kind {
@@ -240,7 +250,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Records an output. A folder is an output of its own only while none of its contents is.
+    /// Records an output. A folder is listed as an output only while nothing inside it is listed, so the parents of
+    /// `path` are removed from the list.
     fn add(&mut self, path: String, kind: FileType) {
         for folder in parents(&path) {
             if !self.folders.contains(folder) {
@@ -251,7 +262,8 @@ impl<'a> Search<'a> {
         self.matches.insert(path, kind);
     }
 
-    /// Returns whether an entry is an output only because it has changed in a writable copy.
+    /// Returns whether `path` is an output only because the task changed it in its writable copy of the client's
+    /// folder, and not because an output pattern matches it.
     fn is_undeclared_change(&self, path: &str) -> bool {
         self.workspace.workdir().is_some() && !self.patterns.iter().any(|pattern| pattern.matches(path))
     }
@@ -310,7 +322,8 @@ impl<'a> Search<'a> {
             FileType::Symlink => {
                 let (target, mut resolved) = self.read_link(path)?.ok_or(io::ErrorKind::PermissionDenied)?;
                 let is_link = |parent| self.matches.get(parent) == Some(&FileType::Symlink);
-                // A change goes back into the user's folder, which has the link's target.
+                // Keep the link as a link if its target is among the outputs. Also keep an undeclared change, because
+                // it is copied back into the user's folder, where the target exists.
                 if self.is_undeclared_change(path)
                     || self.matches.contains_key(&resolved)
                     || self.folders.contains(&resolved)
@@ -335,7 +348,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Returns the relative target of a link that stays in the task's folder, and the path that it points to.
+    /// Reads the symbolic link at `path`. Returns its target as a relative path, and the path within the task's folder
+    /// that it points to. Returns `None` if `path` is not a link, or leads outside the task's folder.
     fn read_link(&self, path: &str) -> io::Result<Option<(String, String)>> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
         let Some(folder) = unless_caused_by_task(self.workspace.open_folder(&self.source(parent)))? else {
@@ -353,7 +367,8 @@ impl<'a> Search<'a> {
         Ok(resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved)))
     }
 
-    /// Records the first path that cannot be kept as an output. Only a declared one fails its task.
+    /// Records that `path` cannot be stored as an output, which fails the task. Only the first such path is remembered.
+    /// A changed file that no output pattern matches is ignored instead.
     fn reject(&mut self, path: &str) {
         if self.is_undeclared_change(path) {
             return;

@@ -1,4 +1,5 @@
-//! What the tasks of all kinds share on one agent.
+//! Sets up the sandboxes of an agent's tasks, with their software, volumes and limits. Commands and Python calls both
+//! use this.
 
 use super::environment::Environment;
 use super::in_place;
@@ -30,7 +31,7 @@ pub struct Provided {
     pub(super) submitter: Option<Submitter>,
 }
 
-/// What a task that runs in place inherits.
+/// What a task inherits from the user who submitted it, if it runs directly in that user's folder ("in place").
 #[derive(Debug)]
 pub(super) struct Submitter {
     pub variables: BTreeMap<String, String>,
@@ -39,7 +40,8 @@ pub(super) struct Submitter {
 }
 
 impl Provided {
-    /// Returns whether a sandbox that was set up for an `earlier` task of the same job has the same folders.
+    /// Returns whether these are the same software, cache and volumes that an `earlier` task of the job had, so that
+    /// the earlier task's sandbox can be reused.
     pub fn is_same_as(&self, earlier: &Provided) -> bool {
         self.software.as_ref().map(Arc::as_ptr) == earlier.software.as_ref().map(Arc::as_ptr)
             && self.home_cache.as_ref().map(Arc::as_ptr) == earlier.home_cache.as_ref().map(Arc::as_ptr)
@@ -99,7 +101,8 @@ impl Sandboxes {
         }
     }
 
-    /// Returns whether a job runs in place for the agent's owner, and so without a sandbox.
+    /// Returns whether the agent's owner submitted this job to run directly in the owner's own folder. Such a job runs
+    /// without a sandbox.
     fn is_owners(&self, options: &TaskOptions) -> bool {
         options.in_place.as_ref().is_some_and(|in_place| Some(in_place.place().user) == self.owner)
     }
@@ -110,7 +113,10 @@ impl Sandboxes {
     /// `network_not_allowed`.
     pub fn check_network(&self, options: &TaskOptions) -> Result<(), Stop> {
         if options.network && !self.allows_network && !self.is_owners(options) {
-            return Err(Stop::failed(FailureCode::NetworkNotAllowed, "this agent does not allow the network"));
+            return Err(Stop::failed(
+                FailureCode::NetworkNotAllowed,
+                "this agent does not allow the network, which the task asks for",
+            ));
         }
         Ok(())
     }
@@ -125,7 +131,7 @@ impl Sandboxes {
             && *outcome != Outcome::OutOfDisk
             && disk::is_full(&self.scratch)
         {
-            return Err(disk::full_fault("the task may have failed because of that").into());
+            return Err(disk::full_fault("the task may have failed for lack of disk space").into());
         }
         Ok(())
     }
@@ -142,7 +148,9 @@ impl Sandboxes {
         limits
     }
 
-    /// Returns the volumes that a job's tasks see. In place, these are all that their project has.
+    /// Returns the volumes that a job's tasks can access. These are normally the volumes that the job asks for. A job
+    /// that runs directly in its submitter's folder gets all volumes that are open to its project, or needs none if the
+    /// submitter owns this agent.
     ///
     /// # Errors
     /// `volume_not_provided` or `folder_not_shared`.
@@ -153,7 +161,10 @@ impl Sandboxes {
         if !self.is_owners(options) {
             volumes = self.volumes.all_for(attempt);
             if !volumes.iter().any(|volume| volume.can_change(Path::new(&place.folder))) {
-                return Err(in_place::not_shared(place, "it is in no writable volume"));
+                return Err(in_place::not_shared(
+                    place,
+                    "the folder is in no writable volume that this agent offers to the job's project",
+                ));
             }
         }
         in_place::check_folder(place, host)?;
@@ -191,7 +202,8 @@ impl Sandboxes {
             submitter,
             home_cache: None,
         };
-        // Otherwise tasks have a real home folder.
+        // Only a sandboxed task that does not run in its submitter's folder gets a cache. The others have a real home
+        // folder.
         if options.in_place.is_none() && self.isolation(&provided) != Isolation::Host {
             provided.home_cache = self.environments.home_cache(super::attempt_of(host)?)?;
         }
@@ -213,7 +225,8 @@ impl Sandboxes {
         Ok(provided)
     }
 
-    /// Returns the level at which a job's tasks run.
+    /// Returns the kind of sandbox in which a job's tasks run. It depends on whether the job brings its own software,
+    /// and on whether the agent's owner runs it in the owner's own folder.
     pub fn isolation(&self, provided: &Provided) -> Isolation {
         if provided.submitter.as_ref().is_some_and(|submitter| submitter.is_owner) {
             Isolation::Host
@@ -224,7 +237,8 @@ impl Sandboxes {
         }
     }
 
-    /// Returns what a task may use whose program has this `name` on the `PATH`.
+    /// Returns the files, devices and network access that a task's sandbox grants. `name` is the task's program if that
+    /// is looked up on the `PATH`, in which case the program's installation is made readable too.
     pub fn access(&self, name: Option<&str>, devices: Vec<String>, provided: &Provided) -> Access {
         let has_gpus = !devices.is_empty();
         let volumes = provided.volumes.iter();
@@ -283,7 +297,8 @@ impl Sandboxes {
         Workspace::new(&self.sandbox.at(isolation), &self.scratch, &self.input_space, limits, access, inputs, host)
     }
 
-    /// Returns how to start `argv` with a job's own `variables`.
+    /// Returns the command line and the environment with which to start `argv` in a task's sandbox. `variables` are the
+    /// job's own environment variables.
     pub fn program(
         &self,
         argv: &[String],

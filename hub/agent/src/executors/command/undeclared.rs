@@ -1,4 +1,5 @@
-//! Names the [undeclared](forge_tasks::command::undeclared) files of a command.
+//! Lists the files that a command wrote but that its job did not declare as outputs, so that the user can be told that
+//! they were discarded. See [`undeclared`](forge_tasks::command::undeclared).
 
 use super::outputs::{Found, lost_changes};
 use crate::runner::Workspace;

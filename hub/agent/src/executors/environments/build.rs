@@ -1,4 +1,4 @@
-//! The sandbox in which an environment is built.
+//! The sandbox in which a job's software environment is built, by installing its packages or unpacking its image.
 
 use super::Key;
 use super::installed::Installed;
@@ -24,14 +24,16 @@ use std::time::Duration;
 
 /// Timeout for each step of a build.
 const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
-/// The CPUs of a build. It runs beside the tasks that have reserved them, so it gets one whatever its task asked for.
+/// The number of CPUs for building a software environment. Other tasks may be using the agent's CPUs meanwhile, so a
+/// build gets only one, however many its task asked for.
 pub const CPUS: u32 = 1;
 /// How much of the end of a step's output is kept.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// The folder for environments in the agent's data directory.
 pub const FOLDER: &str = "environments";
-/// uv's cache of downloads. In the agent's data directory it has a folder for each project, which a build borrows.
+/// The name of the folder in which `uv`, the Python package installer, caches downloads. In the agent's data directory
+/// it has a subfolder for each project, which is moved into the sandbox for the duration of a build.
 pub const DOWNLOADS: &str = "uv-cache";
 
 /// Returns the limits of each step of a build, given what its task has asked for.
@@ -42,12 +44,13 @@ fn limits(task: Resources, disk_bytes: u64) -> Limits {
     limits
 }
 
-/// The settings for the builds of one agent.
+/// Builds the software environments of jobs on one agent, each in a sandbox.
 #[derive(Debug)]
 pub struct Builder {
     sandbox: Sandbox,
     pub data: PathBuf,
-    /// The limit for all environments together, and also for uv's cache.
+    /// The most disk space that all software environments together may take. The same limit applies separately to the
+    /// cache of the package installer `uv`.
     pub bytes_max: u64,
 }
 
@@ -77,7 +80,8 @@ impl Builder {
         self.data.join(DOWNLOADS).join(project.to_string())
     }
 
-    /// Returns the environments of earlier processes, oldest first, and deletes whatever else they have left.
+    /// Returns the software environments that earlier runs of this agent left on disk, oldest first. Leftovers that are
+    /// not usable environments are deleted.
     pub(super) fn load(&self) -> Vec<(Key, Installed)> {
         let Ok(folders) = self.data.join(FOLDER).canonicalize().and_then(fs::read_dir) else { return Vec::new() };
         let isolation = self.sandbox.isolation();
@@ -86,7 +90,8 @@ impl Builder {
         saved
     }
 
-    /// Keeps an environment for later processes, if it is where they will look.
+    /// Records a finished environment on disk, so that the agent can reuse it after a restart. Does nothing if
+    /// environments are in the system's temporary directory, where a restarted agent does not look.
     pub(super) fn save(&self, key: &Key, installed: Installed) -> Result<Installed, Stop> {
         if !self.is_public() {
             installed.save(key.clone(), self.sandbox.isolation()).map_err(unwritable)?;
@@ -117,7 +122,8 @@ impl Builder {
         Ok(installed)
     }
 
-    /// Starts a sandbox that has these blobs as files in its working directory.
+    /// Starts the sandbox for a build. Each of the `archives`, given as (path, digest of a blob), is a file in its
+    /// working directory.
     pub fn start(
         &self,
         access: Access,
@@ -145,7 +151,8 @@ impl Builder {
         Ok(Build { builder: self, workspace, limits, variables })
     }
 
-    /// Makes all files executable if the sandbox has ignored `chmod`. None of the build's programs may be running.
+    /// Makes all files of an environment executable if it was built in a sandbox without namespaces, where the
+    /// installer's `chmod` calls have no effect. None of the build's programs may be running.
     pub fn make_executable(&self, installed: &Installed) -> Result<(), Stop> {
         if self.sandbox.isolation().has_namespaces() {
             return Ok(());
@@ -161,7 +168,7 @@ impl Builder {
     /// Returns the reason to give for an environment that exceeds the limit on disk space.
     fn too_large(&self) -> String {
         format!(
-            "it exceeds the agent's limit of {} MiB, which is a quarter of its disk space, or has too many files or an unreadable folder",
+            "the installation exceeds the agent's limit of {} MiB, or has too many files or an unreadable folder",
             self.bytes_max >> 20
         )
     }
@@ -208,14 +215,14 @@ impl Build<'_> {
         })
     }
 
-    /// Returns how an action has ended, and the end of its output.
+    /// Runs one step of a build in its sandbox. Returns how the step ended, and the last bytes of what it printed.
     pub fn run(&mut self, action: Action, host: &mut dyn AgentHost) -> Result<(End, String), Stop> {
         let mut output = Output { host, tail: Vec::new() };
         let end = self.workspace.run(action, &mut output)?.end;
         Ok((end, String::from_utf8_lossy(&output.tail).trim().into()))
     }
 
-    /// Runs an action that has to succeed.
+    /// Runs one step of a build, and returns an error unless it exits with 0. `name` identifies the step in that error.
     pub fn step(&mut self, name: &str, action: Action, host: &mut dyn AgentHost) -> Result<(), Stop> {
         let (end, output) = self.run(action, host)?;
         let memory_mib = self.limits.memory_bytes.unwrap_or(0) >> 20;
@@ -241,7 +248,8 @@ impl Build<'_> {
         }))
     }
 
-    /// Takes a folder out of the sandbox, unless a package has replaced it with a link.
+    /// Moves the folder `name` from the build's working directory to `target`. Fails if a package has replaced the
+    /// folder with a symbolic link.
     pub fn move_out(&self, name: &str, target: &Path) -> io::Result<()> {
         tree::open_folder(self.workspace.work(), name)?;
         Ok(renameat(self.workspace.work(), name, CWD, target)?)

@@ -28,8 +28,12 @@ pub fn install(
     host: &mut dyn AgentHost,
 ) -> Result<Installed, Stop> {
     tracing::info!(packages = conda.name, "building a conda environment");
-    let micromamba = super::micromamba()
-        .ok_or_else(|| Stop::failed(FailureCode::MicromambaNotFound, "this agent does not have micromamba"))?;
+    let micromamba = super::micromamba().ok_or_else(|| {
+        Stop::failed(
+            FailureCode::MicromambaNotFound,
+            "this agent does not have micromamba, which it needs to install conda packages",
+        )
+    })?;
     let list = host.blobs().whole(&conda.config, CONFIG_BYTES_MAX)?;
     let list = CondaList::parse(&String::from_utf8_lossy(&list))
         .map_err(|error| failed(&format!("the list of conda packages has invalid variables: {error}")))?;
@@ -37,7 +41,12 @@ pub fn install(
     let wheels: Option<Vec<_>> = list.wheels.iter().map(|name| wheel(name)).collect();
     let (packages, wheels) = match (packages, wheels) {
         (Some(packages), Some(wheels)) if packages.len() + wheels.len() == conda.archives.len() => (packages, wheels),
-        _ => return Err(failed("the list of conda packages does not name each archive")),
+        _ => {
+            return Err(failed(
+                "the list of conda packages does not name each archive that was uploaded with the job, or has an \
+                 invalid entry",
+            ));
+        }
     };
 
     let mut installed = builder.create().map_err(unwritable)?;
@@ -62,9 +71,12 @@ pub fn install(
     let path_options =
         ["--root-prefix", &format!("{work}/cache"), "--prefix", &prefix, "--file", &format!("{home}/list.txt")];
     build.step("micromamba create", build.program(&[&create[..], &path_options].concat()), host)?;
-    // Starting a new runner is unsafe: it would create its mount points in folders that a package may have changed.
+    // The next step must run under the same runner, the helper process that holds the sandbox. Starting a new one is
+    // unsafe, because it would create its mount points in folders that a package may have changed.
     if !build.workspace.has_runner() {
-        return Err(failed("micromamba left processes or shared memory behind"));
+        return Err(failed(
+            "micromamba left processes or shared memory behind, so the build cannot safely continue in its sandbox",
+        ));
     }
     builder.make_executable(&installed)?;
 
@@ -91,7 +103,8 @@ pub fn install(
     build.finish(installed)
 }
 
-/// Returns the path of a package in the build's working directory, and the fragment of its URL.
+/// Given the URL of a conda package, returns the package's path in the build's working directory, and the URL's
+/// fragment (`#…`), which holds its checksum. Returns `None` if the URL does not yield a valid path.
 fn package(url: &str) -> Option<(String, String)> {
     let (url, checksum) = url.split_at(url.find('#').unwrap_or(url.len()));
     let mut names = url.rsplit('/');

@@ -1,4 +1,5 @@
-//! The folders that tasks see as `~/.cache`. They are kept and evicted like environments, and share their disk space.
+//! The folders that sandboxed tasks see as `~/.cache`, one for each API key that submits jobs. They are kept and
+//! evicted like software environments, and count against the same limit on disk space.
 
 use super::{Environments, Installed, Recipe, unwritable};
 use crate::attempt::{Attempt, Placement};
@@ -11,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Environments {
-    /// Returns the cache of a task's submitter, which is not evicted while someone holds it. A verified task has none,
-    /// because its result must not depend on what its machine has run before.
+    /// Returns the folder that a task sees as `~/.cache`, which is shared by all tasks that were submitted with the
+    /// same API key. It is not evicted while the returned value is held. Returns `None` for a verified task, because
+    /// its result must not depend on what its machine has run before.
     ///
     /// # Errors
     /// If the folder cannot be created.
@@ -39,12 +41,14 @@ impl Environments {
         Ok(Some(folder))
     }
 
-    /// Returns how a sandbox gets one of these caches.
+    /// Returns the settings with which a sandbox provides `folder` as its `~/.cache`: the folder's path and its size
+    /// limit.
     pub(in crate::executors) fn grant(&self, folder: &Installed) -> HomeCache {
         HomeCache { source: folder.prefix().to_string_lossy().into_owned(), bytes_max: self.builder.bytes_max }
     }
 
-    /// Updates the sizes of the caches. Gives up one that exceeds the limit by itself, and on a full disk the idle ones.
+    /// Measures the `~/.cache` folders of tasks again. Deletes any folder that alone exceeds the size limit and, if the
+    /// disk is full, the folders that no task is using.
     pub(super) fn measure_home_caches(&self) {
         let mut caches = self.cache().environments.clone();
         caches.retain(|((_, recipe), _)| recipe.is_home_cache());
@@ -57,7 +61,10 @@ impl Environments {
             }
             let is_in_the_way = folder.bytes() > 0 && !is_in_use() && disk::is_full(folder.folder());
             if is_in_the_way || folder.bytes() > self.builder.bytes_max {
-                tracing::info!(mib = folder.bytes() >> 20, "evicting a `~/.cache` of tasks");
+                tracing::info!(
+                    mib = folder.bytes() >> 20,
+                    "evicting a `~/.cache` folder that tasks use, because it is too large or the disk is full"
+                );
                 self.cache().environments.retain(|(_, held)| !Arc::ptr_eq(held, &folder));
                 folder.discard();
             }

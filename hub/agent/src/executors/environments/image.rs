@@ -15,7 +15,8 @@ const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 const MERGED_FOLDERS: [&str; 4] = ["/", "/dev", "/etc", "/task"];
 const MERGED_ENTRIES_MAX: usize = 2048;
 
-/// Source: `config.md` of the OCI Image Format Specification.
+/// The part of a container image's configuration that the agent reads. Source: `config.md` of the OCI Image Format
+/// Specification.
 #[derive(Deserialize)]
 struct Configuration {
     config: Option<Execution>,
@@ -32,7 +33,7 @@ struct Execution {
 /// # Errors
 /// If the image is invalid, or cannot be downloaded or written.
 pub fn install(builder: &Builder, image: &Software, host: &mut dyn AgentHost) -> Result<Installed, Stop> {
-    tracing::info!(image = image.name, "unpacking an image");
+    tracing::info!(image = image.name, "unpacking an image for a job's container");
     let configuration: Configuration = serde_json::from_slice(&host.blobs().whole(&image.config, CONFIG_BYTES_MAX)?)
         .map_err(|error| failed(&format!("invalid image configuration: {error}")))?;
     let archives = image.archives.iter().enumerate().map(|(layer, digest)| (layers::path(layer), *digest));

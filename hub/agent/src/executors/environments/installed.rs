@@ -1,4 +1,5 @@
-//! An environment on disk: a folder with its files, their manifest, and a record of what it was built from.
+//! An installed software environment on disk. Its folder holds its files, a manifest that lists them, and a record of
+//! what the environment was built from.
 //!
 //! The record is written last, so a folder without one is an interrupted build. Nothing is synced, because the contents
 //! are hashed before their first use after a restart.
@@ -20,21 +21,26 @@ use std::time::{Duration, Instant, SystemTime};
 
 const PREFIX: &str = "env";
 const RECORD: &str = "record";
-/// An environment is built again after this long, so that neither an unpinned version nor a project's files stay for ever.
+/// A software environment is built again after this long. Packages without a pinned version are then updated, and a
+/// project's files do not stay on the machine for ever.
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// A check of the files' metadata is trusted for this many times as long as it took, so checks cost 1% of a CPU.
+/// After an environment's files have been checked for damage, the check is skipped for this many times as long as it
+/// took. Checks therefore use at most 1% of a CPU.
 const REUSE_FACTOR: u32 = 100;
 
-/// An environment. It is deleted on drop, unless it has been saved and not discarded since.
+/// A software environment that is installed on this agent, such as an unpacked image or a set of Python packages. Its
+/// files are deleted when this value is dropped, unless it has been saved for reuse and not discarded since.
 #[derive(Debug)]
 pub struct Installed {
     prefix: PathBuf,
-    /// Contains the prefix, and keeps the machine's other users out.
+    /// The private folder that contains `prefix`, the installation directory. Its permissions keep the machine's other
+    /// users out.
     folder: PathBuf,
     /// A lock on the folder, which keeps systemd-tmpfiles from cleaning it.
     _lock: Option<File>,
     bytes: AtomicU64,
-    /// Whether tasks have had this home cache since it was measured.
+    /// For a folder that tasks use as `~/.cache`: whether any task has had access to it since its size was last
+    /// measured.
     pub(super) may_have_grown: AtomicBool,
     /// Whether the environment is a container image, which its tasks see as their root directory.
     pub is_image: bool,
@@ -48,7 +54,8 @@ pub struct Installed {
 
 #[derive(Clone, Copy, Debug)]
 enum Condition {
-    /// An earlier process has built the environment.
+    /// An earlier run of the agent built the environment, and its files have not been checked for damage since the
+    /// restart.
     Unverified,
     IntactUntil(Instant),
     Damaged,
@@ -64,7 +71,8 @@ struct Record {
     built_at: SystemTime,
 }
 
-/// What an environment depends on besides its recipe.
+/// The circumstances in which a software environment was built. A saved environment is reused after a restart only if
+/// they are still the same.
 #[derive(PartialEq, Serialize, Deserialize)]
 struct Origin {
     agent_version: String,
@@ -75,7 +83,8 @@ struct Origin {
 }
 
 impl Installed {
-    /// Takes charge of `folder`, whose path is absolute and contains no links.
+    /// Creates an environment that owns `folder`, and deletes it on drop unless it is saved. The path must be absolute
+    /// and contain no links.
     pub(super) fn new(folder: PathBuf) -> Installed {
         Installed {
             prefix: folder.join(PREFIX),
@@ -109,7 +118,8 @@ impl Installed {
         Some((record.key, installed))
     }
 
-    /// Makes a complete environment outlast this process.
+    /// Writes the record that lets the agent reuse this finished environment after a restart. Its files are then not
+    /// deleted on drop.
     pub(super) fn save(&self, key: Key, isolation: Isolation) -> io::Result<()> {
         let Installed { is_image, built_at, .. } = *self;
         let bytes = self.bytes();
@@ -120,14 +130,14 @@ impl Installed {
         Ok(())
     }
 
-    /// Has the environment deleted once its last task has ended.
+    /// Marks the environment as discarded, so that its files are deleted once the last task that uses it has ended.
     pub(super) fn discard(&self) {
         self.is_discarded.store(true, Ordering::Relaxed);
         self.is_saved.store(false, Ordering::Relaxed);
         let _ = fs::remove_file(self.folder.join(RECORD));
     }
 
-    /// Returns whether new tasks no longer get it.
+    /// Returns whether the environment has been discarded, which means that new tasks must not use it.
     pub fn is_discarded(&self) -> bool {
         self.is_discarded.load(Ordering::Relaxed)
     }

@@ -1,4 +1,5 @@
-//! The list of a folder's files, by which the agent notices that a cleaner, a person or a power failure has damaged it.
+//! A manifest lists the files of an installed environment. The agent compares the folder with it to detect damage from
+//! a cleanup tool, a person or a power failure.
 
 use crate::machine::stamp::Stamp;
 use forge_spec::encoding::{decode, encode};
@@ -11,7 +12,8 @@ use std::path::{Path, PathBuf};
 /// The limit for all paths of a manifest together. A hostile image could otherwise take gigabytes of memory.
 const PATH_BYTES_MAX: usize = 128 << 20;
 
-/// How closely files are compared.
+/// How thoroughly files are compared with a manifest: only by their size, mode and modification time (`Stamps`), or
+/// also by a hash of their contents.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Depth {
     Stamps,
@@ -28,7 +30,8 @@ struct Entry {
     /// The file's path, relative to the manifest's folder.
     path: OsString,
     stamp: Stamp,
-    /// Only a regular file that the agent can read has a hash.
+    /// The hash of the file's contents. `None` unless it is a regular file that the agent can read, and the manifest
+    /// was written with hashes.
     hash: Option<[u8; 32]>,
 }
 
@@ -37,7 +40,8 @@ pub fn path(folder: &Path) -> PathBuf {
     folder.with_extension("manifest")
 }
 
-/// Records what a folder contains. No sandbox may be able to write to it.
+/// Writes a manifest that lists everything in `folder`, so that damage can be detected later. The caller must ensure
+/// that no sandbox can write to the folder.
 pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
     let mut path_bytes = 0;
     let entry = |listed: DirEntry| -> io::Result<Entry> {
@@ -45,7 +49,10 @@ pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
         let path = listed.path();
         path_bytes += path.as_os_str().len();
         if path_bytes > PATH_BYTES_MAX {
-            return Err(io::Error::other(format!("the paths of its files exceed {} MiB", PATH_BYTES_MAX >> 20)));
+            return Err(io::Error::other(format!(
+                "the folder has too many files: their paths alone exceed {} MiB in total",
+                PATH_BYTES_MAX >> 20
+            )));
         }
         let hash = if metadata.is_file() && depth == Depth::Contents { hash(&path) } else { None };
         Ok(Entry { path: path.strip_prefix(folder).unwrap_or(&path).into(), stamp: Stamp::from(&metadata), hash })
@@ -54,7 +61,7 @@ pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
     fs::write(path(folder), encode(&entries))
 }
 
-/// Checks that a folder still has everything that was recorded. Additional files are no damage.
+/// Checks that every file in a folder's manifest still exists and is unchanged. Additional files are allowed.
 ///
 /// # Errors
 /// The first file that is missing or has changed.

@@ -28,26 +28,31 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How many environments an agent keeps, unless its tasks use more.
+/// The most software environments that an agent keeps on disk. Environments that tasks are using are never evicted, so
+/// there can be more for a while.
 const ENVIRONMENTS_MAX: usize = 16;
 const HOME_CACHES_MAX: usize = 256;
-/// An agent runs one build at a time for this many of its CPUs, within the bounds below.
+/// An agent may build one software environment at a time for every this many of its CPUs, but at least `BUILDS_MIN` and
+/// at most `BUILDS_MAX`.
 const CPUS_PER_BUILD: usize = 4;
-/// Even on a small agent, one slow build does not block the other jobs of its project.
+/// The number of software environments that even a small agent may build at once, so that one slow build does not block
+/// the other jobs of the same project.
 const BUILDS_MIN: usize = 2;
 const BUILDS_MAX: usize = 4;
-/// For how long a failed build is not repeated, so that the other tasks of its job fail at once.
+/// How long the failure of an environment's build is remembered. During that time, other tasks that need the
+/// environment fail at once instead of repeating the build.
 const FAILURE_LIFETIME: Duration = Duration::from_secs(30);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What an environment is built from.
+/// What a software environment is built from. It is the key under which a project's environments are cached.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Recipe {
     Wheels {
-        /// A digest of the interpreter's path and stamp, the settings that choose the index, and the client's wheels.
+        /// A digest of what the build depends on besides the list of packages: the Python interpreter's path and file
+        /// metadata, the settings that choose the package index, and the client's own wheels.
         tools: Digest,
-        /// Sorted and unique.
+        /// The Python packages to install, sorted and without duplicates.
         packages: Vec<String>,
         /// Identifies the client's virtual environment and its API key, if all packages are pinned from it.
         venv: Option<Digest>,
@@ -59,7 +64,8 @@ pub(super) enum Recipe {
         /// The agent's `PATH`, which activation copies into the environment's.
         search_path: String,
     },
-    /// Starts empty, and is filled by the tasks of one API key.
+    /// Not software, but the folder that tasks see as `~/.cache`. It starts empty, and is shared by the tasks that were
+    /// submitted with one API key.
     HomeCache {
         incarnation: EventIndex,
         submitter: KeyId,
@@ -67,8 +73,9 @@ pub(super) enum Recipe {
 }
 
 impl Recipe {
-    /// Returns whether what was built from this recipe can stand in for the `wanted` one. Any further packages are
-    /// ones that the client has too.
+    /// Returns whether an environment that was built from this recipe can be used for a job that asks for the `wanted`
+    /// one. The recipes must be equivalent, except that a Python environment may have extra packages if both recipes
+    /// come from the same virtual environment on the client, which then has those packages too.
     fn serves(&self, wanted: &Recipe) -> bool {
         let (
             Recipe::Wheels { tools, packages, venv },
@@ -82,7 +89,7 @@ impl Recipe {
         tools == wanted_tools && has_all && (is_same_venv || packages.len() == wanted_packages.len())
     }
 
-    /// Like [`Recipe::serves`], but only for a recipe with further packages.
+    /// Returns whether an environment from this recipe can replace one from `other`, and has additional packages.
     fn is_superset_of(&self, other: &Recipe) -> bool {
         self.serves(other) && !other.serves(self)
     }
@@ -105,7 +112,8 @@ struct FailedBuild {
     error: Stop,
 }
 
-/// The outcomes of builds.
+/// The agent's software environments: those that are built, those whose build has failed recently, and those that are
+/// being built.
 #[derive(Debug, Default)]
 struct Cache {
     /// The built environments, least recently used first.
@@ -211,7 +219,8 @@ impl Cache {
     }
 }
 
-/// The right to build an environment. Dropping it lets another task take over.
+/// A task's exclusive right to build one software environment. Dropping it lets another task build the environment if
+/// that is still needed.
 struct BuildPermit<'a> {
     environments: &'a Environments,
     key: Key,
@@ -223,7 +232,8 @@ impl Drop for BuildPermit<'_> {
     }
 }
 
-/// Reports on the formats that an agent can install, and adds them to its `software`.
+/// Reports whether this agent can run container images and install conda environments, and adds each that it supports
+/// to the `software` that it offers.
 pub(crate) fn examine(isolation: Isolation, has_launcher: bool, software: &mut Vec<String>) -> Vec<Finding> {
     if !cfg!(target_os = "linux") {
         return Vec::new();
@@ -232,7 +242,7 @@ pub(crate) fn examine(isolation: Isolation, has_launcher: bool, software: &mut V
     // before every command, because it would not exist inside the image.
     let images = if isolation.has_namespaces() && !has_launcher {
         software.push(Format::Image.capability(ARCHITECTURE));
-        Finding::ok("container images can run")
+        Finding::ok("container images can run on this agent")
     } else {
         let cause = if has_launcher { "with a launcher" } else { "without user namespaces" };
         Finding::note(format!("container images cannot run {cause}"), "jobs can use conda environments instead")
@@ -242,12 +252,15 @@ pub(crate) fn examine(isolation: Isolation, has_launcher: bool, software: &mut V
             software.push(Format::Conda.capability(ARCHITECTURE));
             Finding::ok(format!("micromamba at {}", program.display()))
         }
-        None => Finding::note("micromamba is not on the PATH", "install it to run jobs that have conda environments"),
+        None => Finding::note(
+            "micromamba is not on the PATH",
+            "install micromamba to run jobs that have conda environments",
+        ),
     };
     vec![images, conda]
 }
 
-/// Finds micromamba on the `PATH`, or where its shell integration says.
+/// Finds micromamba on the `PATH`, or else at the path in `MAMBA_EXE`, which its shell integration sets.
 pub fn micromamba() -> Option<std::path::PathBuf> {
     let search_path = std::env::var("PATH").unwrap_or_default();
     let mut found =
@@ -255,7 +268,7 @@ pub fn micromamba() -> Option<std::path::PathBuf> {
     found.find_map(|path| path.canonicalize().ok())
 }
 
-/// The environments of one agent.
+/// Builds, caches and evicts the software environments of one agent's jobs.
 #[derive(Debug)]
 pub struct Environments {
     cache: Mutex<Cache>,
@@ -283,7 +296,8 @@ impl Environments {
         }
     }
 
-    /// Returns the packages for an environment that has the `wanted` ones of a client's virtual environment.
+    /// Returns the list of packages to install for a job that needs the `wanted` packages of the client's virtual
+    /// environment `venv`. The list may be longer than `wanted`.
     ///
     /// Each script pins only the packages that it imports, so a day's scripts ask for dozens of different subsets of one
     /// `venv`. Instead of building each subset, the agent adds what it has already installed from that `venv`. The
@@ -330,14 +344,16 @@ impl Environments {
         installed.map(Some)
     }
 
-    /// Returns an intact environment, which is not evicted while someone holds it.
+    /// Returns the software environment for `key`, after checking that it is undamaged. It is not evicted while the
+    /// returned value is held.
     ///
-    /// The first call for it runs `build`, which can take minutes. Other calls wait, and if the first is cancelled, one of
-    /// them takes over.
+    /// If the environment does not exist, the first call runs `build`, which can take minutes. Other calls wait, and if
+    /// the first is cancelled, one of them takes over.
     ///
     /// # Errors
-    /// Fails with `environment_failed`, with another code if the cause lies in this machine, or if `host` cancels.
-    /// A task that has given up its CPU meanwhile is handed back.
+    /// `environment_failed` if the software cannot be installed, another code if the cause lies in this machine, or
+    /// [`Stop::Cancelled`]. A task that gave up its CPU while it waited fails with `not_started_in_time`, which hands
+    /// it back to the hub.
     pub(super) fn get(
         &self,
         key: Key,
@@ -351,7 +367,8 @@ impl Environments {
         Ok(installed)
     }
 
-    /// Waits until the cache has an outcome for `key`, or until this task may build the environment, and then does so.
+    /// Returns the environment for `key`, or the recent failure of its build, from the cache. If there is neither,
+    /// waits until another task has built the environment or this task may build it.
     fn find_or_build(
         &self,
         key: Key,
@@ -360,7 +377,7 @@ impl Environments {
     ) -> Result<Arc<Installed>, Stop> {
         let (project, _) = key;
         let memory_bytes = host.resources().memory_bytes;
-        // A builder records its outcome before it drops its permit, so no environment is built twice.
+        // A task records the outcome of its build before it drops its permit, so no environment is built twice.
         let _permit = loop {
             let mut cache = self.cache();
             let cached = cache.get(&key, memory_bytes);
@@ -386,7 +403,11 @@ impl Environments {
         let began = Instant::now();
         let built = build(&self.builder, host).and_then(|built| self.builder.save(&key, built)).map(Arc::new);
         if let Ok(built) = &built {
-            tracing::info!(mib = built.bytes() >> 20, seconds = began.elapsed().as_secs(), "environment is ready");
+            tracing::info!(
+                mib = built.bytes() >> 20,
+                seconds = began.elapsed().as_secs(),
+                "a job's software environment is ready"
+            );
         }
         self.cache().insert(key, memory_bytes, &built);
         self.prune();

@@ -1,4 +1,4 @@
-//! The encode stage.
+//! The encode stage of a transcode, in which each shard encodes some segments of the video.
 //!
 //! A segment is a span of time, and ffmpeg's `trim` filter gives each decoded frame to exactly one. A seek that skips
 //! frames shows as a difference between the segment's timestamps and the index.
@@ -24,18 +24,22 @@ use std::ops::Range;
 
 /// The scratch file that a segment is encoded into.
 pub const SEGMENT: &str = "segment";
-/// How much earlier the second attempt at a segment starts decoding.
+/// If frames are missing after a segment has been encoded, the second attempt starts decoding this many microseconds
+/// earlier in the source.
 const PREROLL_US: i64 = 30_000_000;
-/// A second pass is repeated with a corrected target, at most this often, while it misses by more than 4%.
+/// When a segment is encoded to a target size and misses it by more than 4%, the encode is repeated with a corrected
+/// bitrate, at most this many times.
 const CORRECTIONS_MAX: u32 = 3;
 const TOLERANCE_DIVISOR: u64 = 25;
 
-/// What the probe passes on to the encode stage, as the blob [`ProbeResult::index`].
+/// The description of the source video that a transcode's first stage (the probe) passes to the encode stage, in the
+/// blob [`ProbeResult::index`].
 #[derive(Serialize, Deserialize)]
 pub struct SourceVideo {
     pub index: Index,
     pub properties: Properties,
-    /// Whether a frame may take two packets, as with separately coded fields and hidden reference frames.
+    /// Whether one frame of the source may be stored as two packets, as with separately coded fields and hidden
+    /// reference frames. A packet that yields no frame is then not a sign of damage.
     pub has_packet_pairs: bool,
 }
 
@@ -61,7 +65,8 @@ pub fn run(
     })
 }
 
-/// Measures some of the segments for a two-pass encode, and returns a list of [`TrialSizes`].
+/// Test-encodes some segments of the video at several quality levels, to plan the bitrates of a two-pass encode.
+/// Returns an encoded list with the [`TrialSizes`] of each segment.
 ///
 /// # Errors
 /// Fails with `encode_failed`.
@@ -81,7 +86,8 @@ pub fn analyse(
     })
 }
 
-/// A segment, and what every run of ffmpeg on it needs.
+/// One segment of the video to encode, with the input file, progress meter and scratch directory that every run of
+/// ffmpeg on that segment uses.
 struct Work<'a> {
     segment: Segment,
     frames: Range<usize>,
@@ -130,7 +136,7 @@ pub struct Encoder<'a> {
     times: Vec<i64>,
 }
 
-/// One run of ffmpeg on a segment.
+/// The result of one run of ffmpeg on a segment of the video.
 #[derive(Default)]
 struct Attempt {
     /// The video stream that ffmpeg wrote for the segment. Its frames' timestamps are shifted to their positions in the
@@ -138,7 +144,8 @@ struct Attempt {
     written: Written,
     /// The source frames that are missing from the output.
     missing: Vec<usize>,
-    /// Number of packets that are part of another packet's frame.
+    /// The number of source packets that yielded no frame because they are the second of two packets that make up one
+    /// frame. They do not count as lost frames.
     paired: usize,
     is_damaged: bool,
     /// The source time at which decoding started, or `None` for the start of the file.
@@ -150,7 +157,8 @@ impl<'a> Encoder<'a> {
         Encoder { spec, outline, source, times: source.index.times() }
     }
 
-    /// Returns a frame's time as ffmpeg's filters see it: in the source's time base, counting from the origin.
+    /// Returns a frame's timestamp as ffmpeg's filters see it: in the source's time base, and relative to the source
+    /// time at which the output starts.
     fn filter_time(&self, frame: usize) -> i64 {
         self.times[frame] - rescale(self.outline.origin_us, MICROSECONDS, self.source.index.time_base)
     }
@@ -160,7 +168,8 @@ impl<'a> Encoder<'a> {
         rescale(self.filter_time(frame), self.source.index.time_base, (1, self.outline.timescale)).max(0)
     }
 
-    /// Encodes a segment in two passes. On so short a video, encoders often miss their target, which is then corrected.
+    /// Encodes a segment in two passes, aiming at an average of `bitrate`. Encoders often miss their target on such a
+    /// short clip, so the last pass is repeated with a corrected bitrate if necessary.
     fn encode_to_size(
         &self,
         work: &Work<'_>,
@@ -214,8 +223,9 @@ impl<'a> Encoder<'a> {
 
     /// Encodes one segment into [`SEGMENT`].
     ///
-    /// The first attempt downloads and decodes as little as possible. If frames are missing, the second has the whole
-    /// source and starts earlier, so whatever it lacks is missing from the source.
+    /// The first attempt downloads and decodes as little of the source as possible. If frames are missing from its
+    /// output, a second attempt downloads the whole source and starts decoding earlier. Any frames that are still
+    /// missing are then really missing from the source.
     fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn AgentHost) -> Result<Attempt, Stop> {
         let Work { frames, input, scratch, .. } = work;
         let index = &self.source.index;
@@ -245,7 +255,8 @@ impl<'a> Encoder<'a> {
         self.attempt(work, earlier_us, rate, host)
     }
 
-    /// Uploads the segment that `attempt` has written, unless it has no frames, and describes it and any lost frames.
+    /// Uploads the segment that `attempt` has encoded, unless it has no frames. Returns a description of the segment,
+    /// including how many frames were lost.
     fn upload(
         &self,
         Work { frames, scratch, .. }: &Work<'_>,

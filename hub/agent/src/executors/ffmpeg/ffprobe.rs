@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What ffprobe shows of a file.
+/// The parts of ffprobe's JSON report on a media file that the agent uses.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub struct Media {
@@ -124,7 +124,8 @@ impl Stream {
 }
 
 impl Media {
-    /// Runs ffprobe on a scratch file that one of `demuxers` must recognize. `shown` selects what it shows.
+    /// Runs ffprobe on a file in the scratch directory, which one of the listed `demuxers` must recognize. `shown` has
+    /// the options that select what ffprobe reports. The inner error means that ffprobe could not read the file.
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
@@ -218,7 +219,7 @@ impl Written {
     }
 }
 
-/// Parses a timestamp. One that exceeds [`TICKS_MAX`] counts as absent.
+/// Parses a timestamp in ticks. Returns `None` if `text` is not a number, or if its magnitude exceeds [`TICKS_MAX`].
 pub fn timestamp(text: &str) -> Option<i64> {
     text.parse().ok().filter(|ticks| (-TICKS_MAX..=TICKS_MAX).contains(ticks))
 }

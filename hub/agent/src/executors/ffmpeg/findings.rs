@@ -1,4 +1,4 @@
-//! The warnings that the probe collects.
+//! Collects the warnings that a transcode's first stage, the probe, produces about the source video.
 
 use super::packets::Occurrences;
 use forge_adapters::ffmpeg::outline::WARNINGS_MAX;
@@ -25,7 +25,8 @@ impl Findings {
         }
     }
 
-    /// Records damage to the source.
+    /// Records a `problem` with the source video as a warning, followed by `remedy`, which says how the transcode deals
+    /// with it.
     ///
     /// # Errors
     /// Fails with `code` if the job is `strict`.

@@ -10,7 +10,8 @@ use std::ops::Range;
 /// Demuxers that store timestamps, so that a frame has the same one after a seek.
 const SEEKABLE: [&str; 13] =
     ["mov", "matroska", "mpegts", "mpeg", "avi", "flv", "ogg", "nut", "mxf", "ivf", "yuv4mpegpipe", "asf", "dv"];
-/// A decoder holds back at most 16 frames. As many again cover ffmpeg's queues.
+/// How many packets beyond a frame ffmpeg may have to read before it outputs that frame. A decoder holds back at most
+/// 16 frames, and another 16 allow for ffmpeg's own queues.
 const DELAY_FRAMES: usize = 32;
 /// How far before a keyframe to seek in MPEG-TS and MPEG-PS, which have no index.
 const LEAD_US: i64 = 500_000;
@@ -18,30 +19,33 @@ const LEAD_US: i64 = 500_000;
 const SEEK_SLACK_US: i64 = 200_000;
 /// ffmpeg analyses up to 5 MB of packets when it opens a file.
 const ANALYSIS_BYTES: u64 = 6 << 20;
-/// Covers the cluster header and the other streams' packets around a video packet.
+/// The extra bytes that are downloaded before and after the video packets that a segment needs. They cover the
+/// container's headers and the packets of other streams in that area.
 const MARGIN_BYTES: u64 = 1 << 20;
 /// By default, a segment starts at most this many segment lengths after a keyframe. Beyond that, decoding up to its
 /// start would cost more than encoding it.
 const PREROLL_SEGMENTS_MAX: usize = 8;
 
-/// How a segment's frames are reached.
+/// How ffmpeg can get to the first frame of a segment in the source file. It decides how much of the file an agent must
+/// download.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Access {
-    /// By seeking with the container's index. Only some ranges of the file are needed.
+    /// ffmpeg seeks by using the container's index, so only some byte ranges of the file have to be downloaded.
     Ranges,
-    /// By seeking, anywhere in the file.
+    /// ffmpeg can seek, but may read anywhere in the file, so the whole file has to be downloaded.
     Seek,
-    /// By seeking to a little before a keyframe, anywhere in the file.
+    /// The container has no index, so seeking is inexact, and ffmpeg is told to seek to a little before a keyframe. The
+    /// whole file has to be downloaded.
     Search,
-    /// Only by decoding from the start, so the video is one segment.
+    /// ffmpeg cannot seek and has to decode from the start, so the whole video is encoded as one segment.
     Sequential,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Entry {
-    /// The PTS, or the DTS if the stream lacks PTS.
+    /// The packet's presentation timestamp (PTS), or its decoding timestamp (DTS) if the stream has no PTS.
     time: i64,
-    /// PTS minus DTS.
+    /// How many ticks before it is shown the packet is decoded: its PTS minus its DTS.
     lead: u32,
     offset: u64,
     bytes: u32,
@@ -126,9 +130,10 @@ impl Index {
         first_key.max(first_shown) + 2
     }
 
-    /// Returns the number of frames in each segment, which is `length` where possible.
+    /// Splits the video into segments, and returns the number of frames in each. That is `length` where possible.
     ///
-    /// Unless `is_exact`, there is no cut long after a keyframe, and a short remainder joins the last segment.
+    /// Unless `is_exact` is set, a cut is left out if it lies so far after a keyframe that decoding up to it would be
+    /// expensive, or if it would leave a very short last segment.
     pub fn segments(&self, length: usize, is_exact: bool) -> Vec<u32> {
         let times = self.times();
         let first_frame_at = |time: i64| times.partition_point(|other| *other < time);
@@ -148,7 +153,8 @@ impl Index {
         bounds.windows(2).map(|pair| (pair[1] - pair[0]) as u32).collect()
     }
 
-    /// Returns how many frames are decoded only to reach the starts of segments with these frame counts.
+    /// Given the number of frames in each segment, returns how many frames in total are decoded and discarded to get
+    /// from the preceding keyframe to the start of each segment.
     pub fn preroll_frames(&self, segments: &[u32]) -> u64 {
         let times = self.times();
         let starts = segments.iter().scan(0, |next, frames| Some(std::mem::replace(next, *next + *frames as usize)));
@@ -167,9 +173,11 @@ impl Index {
         }
     }
 
-    /// Returns the position in the file of the last keyframe that is shown at or before `time`, unless it is the first.
+    /// Returns the index in `entries` of the last keyframe that is shown at or before `time`. Returns `None` if there
+    /// is none, or if it is the video's first keyframe, for which no seek is needed.
     ///
-    /// Going by the time at which it is shown puts the leading frames of an open GOP with the previous keyframe.
+    /// Keyframes are compared by the time at which they are shown. The leading frames of an open GOP, which depend on
+    /// the previous keyframe, are therefore decoded from that keyframe.
     fn keyframe_before(&self, time: i64) -> Option<usize> {
         let keyframes = || self.entries.iter().enumerate().filter(|(_, entry)| entry.is_key);
         let (first, _) = keyframes().next()?;
@@ -189,7 +197,8 @@ impl Index {
         }
     }
 
-    /// Returns the time of the frame from which to decode so that `times[frame]` is right.
+    /// Returns the timestamp from which ffmpeg must start decoding so that frame number `frame` gets its correct
+    /// timestamp, `times[frame]`. If the stream has no presentation timestamps, that is some frames earlier.
     pub fn decode_from(&self, times: &[i64], frame: usize) -> i64 {
         times[frame.saturating_sub(if self.has_pts { 0 } else { DELAY_FRAMES })]
     }

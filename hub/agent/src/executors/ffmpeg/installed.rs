@@ -1,4 +1,4 @@
-//! The ffmpeg of this machine, which can be installed, upgraded or removed while the agent runs.
+//! Finds and tests the ffmpeg on this machine, which may be installed, upgraded or removed while the agent runs.
 
 use super::tool;
 use crate::machine::stamp::{Memo, RETRY_INTERVAL};
@@ -44,7 +44,7 @@ impl From<Stop> for Missing {
     }
 }
 
-/// Returns the current build.
+/// Returns the build (version and configuration) of ffmpeg that is currently installed on this machine.
 ///
 /// # Errors
 /// If ffmpeg is not installed, or does not run in the sandbox.
@@ -76,7 +76,8 @@ fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> 
     BUILD.get(&programs, |build, age| build.is_ok() || age < RETRY_INTERVAL, probe)
 }
 
-/// Reports on ffmpeg, and adds to the agent's `software` its name, its version (`ffmpeg-5.1`) and its build
+/// Reports whether ffmpeg is installed and runs in the sandbox. If so, adds three names to the `software` that the
+/// agent offers: `ffmpeg`, its version (`ffmpeg-5.1`) and its exact build
 /// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
 pub fn examine(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String>) -> Finding {
     match try_in(scratch, policy) {
@@ -89,7 +90,7 @@ pub fn examine(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String
             software.push(build.class.replacen('-', "/", 1));
             Finding::ok(format!("ffmpeg {} runs in the sandbox", version.as_deref().unwrap_or("(unknown version)")))
         }
-        Err(missing @ Missing::NotInstalled) => Finding::note(missing.to_string(), "install it to run video jobs"),
+        Err(missing @ Missing::NotInstalled) => Finding::note(missing.to_string(), "install ffmpeg to run video jobs"),
         Err(broken) => Finding::warning(
             broken.to_string(),
             "to run video jobs, install both ffmpeg and ffprobe, and grant their libraries with --sandbox-read",

@@ -7,7 +7,8 @@ use forge_adapters::ffmpeg::codec::{Filter, VideoCodec};
 use forge_adapters::ffmpeg::outline::{Role, Track};
 use forge_adapters::ffmpeg::spec::{Deinterlace, Spec};
 
-/// Side data that matters to viewers: part of ffmpeg's name for it, and ours.
+/// The kinds of video metadata (ffmpeg's "side data") whose loss matters to viewers. Each pair has a substring of
+/// ffmpeg's name for it, and the name to use in a warning.
 const SIDE_DATA: [(&str, &str); 8] = [
     ("Mastering display", "HDR mastering display metadata"),
     ("Content light level", "HDR content light level"),
@@ -19,7 +20,8 @@ const SIDE_DATA: [(&str, &str); 8] = [
     ("ICC", "ICC profile"),
 ];
 
-/// Pixel formats that hold the same samples in another layout.
+/// Groups of pixel formats that store the same values in different layouts, so that converting within a group loses
+/// nothing.
 const EQUIVALENT: [&[&str]; 8] = [
     &["rgb24", "bgr24", "rgb0", "bgr0", "0rgb", "0bgr", "gbrp"],
     &["rgba", "bgra", "argb", "abgr", "gbrap", "pal8"],
@@ -50,7 +52,8 @@ fn depth(format: &str) -> u32 {
     ends.into_iter().find(|(end, _)| name.ends_with(end)).map_or(8, |(_, bits)| bits)
 }
 
-/// Returns the chroma samples per four pixels, counting any fewer than two as one.
+/// Returns how many colour (chroma) samples a pixel format has for every four pixels: 4 for RGB and 4:4:4, 2 for 4:2:2,
+/// and 1 for anything else.
 fn chroma(format: &str) -> u32 {
     if is_rgb(format) || format.contains("444") {
         4
@@ -71,7 +74,8 @@ fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
     all.filter_map(|data| data.get("side_data_type")?.as_str()).any(|kind| kind.contains(name))
 }
 
-/// Compares the video streams and their first frames.
+/// Compares the source's video stream and first frame with those of a short test encode, and adds a warning for each
+/// thing that was lost, such as metadata, colour depth or transparency.
 pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spec, findings: &mut Findings) {
     let video = &spec.video;
     let (_, before) = source;
@@ -129,8 +133,8 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     }
 }
 
-/// Warns if common players would refuse the output or show it in the wrong colours. A user who has chosen the pixel
-/// format is taken to know which players support it.
+/// Warns if common players would refuse the output or show it in the wrong colours. If the user has chosen the pixel
+/// format (`is_format_chosen`), there is no warning about that format being uncommon.
 fn of_playback((stream, frame): (&Stream, &Frame), codec: VideoCodec, is_format_chosen: bool, findings: &mut Findings) {
     let format = frame.pix_fmt.as_str();
     let depth_max = if codec == VideoCodec::X264 { 8 } else { 10 };

@@ -1,7 +1,8 @@
 //! Executor for the `ffmpeg` kind. Runs the `ffmpeg` and `ffprobe` binaries found on `PATH`.
 //!
-//! Only numbers and [words](forge_adapters::ffmpeg::codec::Word) reach a command line. Each process runs in the sandbox, in a scratch
-//! directory that contains its only inputs.
+//! The only values from a client that reach a command line are numbers and validated
+//! [words](forge_adapters::ffmpeg::codec::Word). Each process runs in the sandbox, in a scratch directory that contains
+//! its only inputs.
 
 mod encode;
 mod ffprobe;

@@ -1,4 +1,5 @@
-//! The mux stage: one ffmpeg run joins the segments and takes everything else from the source.
+//! The last stage of a transcode (mux): one ffmpeg run joins the encoded video segments, and adds the audio, subtitles
+//! and metadata from the source.
 
 use super::ffprobe::Written;
 use super::timestamps::{MICROSECONDS, TICKS_MAX, hash_times, rescale, seconds};
@@ -17,13 +18,15 @@ use forge_spec::encoding;
 pub const OUTPUT: &str = "output";
 /// The scratch file that lists the segments for ffmpeg's `concat` demuxer.
 const LIST: &str = "list";
-/// The layouts that Opus supports. ffmpeg fails to negotiate one by itself.
+/// The audio channel layouts that Opus supports. They are passed to ffmpeg explicitly, because it fails to choose a
+/// supported one by itself.
 const OPUS_LAYOUTS: &str = "mono|stereo|3.0|quad|5.0|5.1|6.1|7.1";
-/// From this many ticks per second, timestamps can be off by one tick, because segments are placed only to the
-/// microsecond.
+/// The time resolution, in ticks per second, from which the check of the output's timestamps tolerates an error of one
+/// tick. ffmpeg positions segments only to the microsecond, so finer ticks can be rounded.
 const ROUNDED_TIMESCALE_MIN: u32 = 300_000;
 
-/// Writes, checks and uploads the output, and returns a [`MuxResult`].
+/// Joins the encoded segments and the source's other tracks into the output file, checks its timestamps and uploads it.
+/// Returns an encoded [`MuxResult`].
 ///
 /// # Errors
 /// Fails with `mux_failed`, `output_mismatch`, `output_too_large` or, in a `strict` job, `audio_unreadable`.
@@ -74,13 +77,14 @@ fn first_pts(file: &SegmentFile) -> i64 {
     file.first_pts.min(TICKS_MAX as u64) as i64
 }
 
-/// Checks that the output has the frames of the segments at their times, and returns the first and the last time.
+/// Checks that the joined output has every frame of the encoded segments, each at its expected time. Returns the
+/// timestamps of the first and the last frame.
 ///
 /// A common shift is allowed, because Matroska makes room for an audio encoder's priming samples by delaying all tracks.
 fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(u64, u64), Stop> {
     let expected: usize = files.iter().map(|file| file.frame_count as usize).sum();
     if times.is_empty() || times.len() != expected {
-        let detail = format!("the output has {} frames, but {expected} were encoded", times.len());
+        let detail = format!("the output video has {} frames, but {expected} were encoded", times.len());
         return Err(Stop::failed(FailureCode::OutputMismatch, detail));
     }
     let first = times[0];
@@ -95,14 +99,17 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
         if !is_placed || hash_times(segment_times) != file.times_hash {
             return Err(Stop::failed(
                 FailureCode::OutputMismatch,
-                format!("the timestamps of segment {position} have changed"),
+                format!(
+                    "the timestamps of segment {position} have changed while the encoded segments were joined into the \
+                     output video"
+                ),
             ));
         }
     }
     Ok((first.unsigned_abs(), last.unsigned_abs()))
 }
 
-/// Writes [`OUTPUT`] from segments and [`INPUT`].
+/// Joins encoded video segments and the other tracks of the source file ([`INPUT`]) into the output file ([`OUTPUT`]).
 pub struct Muxer<'a> {
     pub container: Container,
     pub outline: &'a Outline,
@@ -112,7 +119,8 @@ pub struct Muxer<'a> {
 }
 
 impl Muxer<'_> {
-    /// Whether a track becomes an attachment. If it were mapped, Matroska would store cover art as a video track.
+    /// Whether a track is written as an attachment instead of a stream. That applies to cover art in Matroska, which
+    /// ffmpeg would otherwise store as a video track.
     fn is_attached(&self, track: &Track) -> bool {
         track.role == Role::Cover && self.container == Container::Mkv
     }
@@ -128,7 +136,8 @@ impl Muxer<'_> {
         stored.position(|track| matches!(track.role, Role::Video(_))).unwrap_or(0)
     }
 
-    /// Runs ffmpeg. `segments` has the name of each scratch file and the output time of its first frame.
+    /// Runs ffmpeg to join the segments and write the output file. For each segment, `segments` has the name of its
+    /// scratch file and the time of its first frame in the output, in microseconds.
     ///
     /// # Errors
     /// See [`tool::ffmpeg`].
@@ -180,7 +189,8 @@ impl Muxer<'_> {
         tool::ffmpeg(&args, scratch, meter, host)
     }
 
-    /// Returns how often the source is opened, and the options of each output stream.
+    /// Returns how many times the source file must be given to ffmpeg as an input, and the ffmpeg options that define
+    /// the output's streams.
     ///
     /// Each track reads the source separately. If they shared an input, the search for a sparse track's next packet
     /// would push the others far ahead of the video, and the output would be badly interleaved.

@@ -10,9 +10,11 @@ use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::collections::BTreeMap;
 
-/// A forward jump that counts as a discontinuity. Matches ffmpeg's `dts_delta_threshold`.
+/// If a stream's timestamps jump forward by more than this many microseconds, that counts as a discontinuity. The value
+/// matches ffmpeg's `dts_delta_threshold`.
 pub const JUMP_US: i64 = 10_000_000;
-/// A backward jump that counts as a discontinuity, and a pause that counts as a gap in an audio track.
+/// If a stream's timestamps go back by more than this many microseconds, that counts as a discontinuity. A pause of
+/// more than this length between two packets counts as a gap.
 const GAP_US: i64 = 100_000;
 
 /// A packet as ffprobe lists it. Timestamps are in the stream's time base.
@@ -29,11 +31,11 @@ pub struct Packet {
     pub is_discarded: bool,
 }
 
-/// How often something occurs in a stream.
+/// How often an irregularity, such as a gap or a timestamp jump, occurs in a stream, and where it first occurs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Occurrences {
     pub count: u64,
-    /// Time from the start of the stream to the first occurrence.
+    /// Time from the start of the stream to the first place at which the counted irregularity occurs.
     pub first_us: i64,
 }
 
@@ -57,7 +59,8 @@ pub struct StreamPackets {
     pub gaps: Occurrences,
     /// The sum of the packets' durations and of the gaps between them.
     pub duration_us: i64,
-    /// The time of the first packet, and the time and the duration of the latest.
+    /// The time of the stream's first packet, the time of the latest packet so far, and that packet's duration, in
+    /// microseconds. `None` until a packet with a timestamp has been seen.
     seen_us: Option<(i64, i64, i64)>,
 }
 
@@ -124,7 +127,7 @@ impl Listing {
             if frames > FRAMES_MAX {
                 return Err(Stop::failed(
                     FailureCode::TooManyFrames,
-                    format!("input exceeds the limit of {FRAMES_MAX} frames"),
+                    format!("the input video exceeds the limit of {FRAMES_MAX} frames"),
                 ));
             }
         }

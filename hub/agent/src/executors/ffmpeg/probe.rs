@@ -1,4 +1,5 @@
-//! The probe stage: lists the source's packets, runs a short trial encode and cuts the video into segments.
+//! The first stage of a transcode (the probe). It lists the source's packets, runs a short trial encode to find
+//! problems early, and splits the video into segments that can be encoded in parallel.
 
 use super::encode::{Encoder, SEGMENT, SourceVideo};
 use super::ffprobe::{Frame, Media, Stream, ratio};
@@ -21,19 +22,23 @@ use forge_event::{Digest, FailureCode};
 use forge_kernels::host::Stop;
 use forge_spec::encoding;
 
-/// The minimum encoding time of a default segment, which keeps the overhead of starting ffmpeg below 10%.
+/// Unless the job sets the segment length, each segment of a video is long enough to take at least this many
+/// nanoseconds to encode. That keeps the overhead of starting ffmpeg below 10%.
 const SEGMENT_NS_MIN: u64 = 4_000_000_000;
-/// The least duration of a default segment with a target bitrate. Rate control needs time to settle.
+/// Unless the job sets the segment length, each segment of a video with a target or maximum bitrate lasts at least this
+/// many microseconds, because the encoder's rate control needs time to settle.
 const BITRATE_SEGMENT_US_MIN: u64 = 20_000_000;
-/// The coarsest time base of an MP4 or MOV output, as in ffmpeg.
+/// The fewest ticks per second in the timestamps of an MP4 or MOV output. ffmpeg uses the same minimum.
 const TIMESCALE_MIN: u32 = 10_000;
-/// How many more packets are decoded if the first ones produce no frame.
+/// If decoding the start of a video yields no frame, because it is damaged, the agent tries again with this many more
+/// packets.
 const DAMAGED_START_PACKETS: usize = 600;
 
 /// How ffmpeg reports a codec that its build or the container lacks.
 const UNSUPPORTED: [&str; 4] =
     ["not currently supported in container", "only supported in", "Unknown encoder", "Unknown decoder"];
-/// How x264 reports that a limit of the level is exceeded, and our name for that limit.
+/// The limits that an H.264 level imposes. Each pair has the text with which x264 reports that the limit is exceeded,
+/// and the name for the limit in the warning to the user.
 const LEVEL_LIMITS: [(&str, &str); 3] =
     [("frame MB size", "frame size"), ("MB rate", "frame rate"), ("DPB size", "number of reference frames")];
 
@@ -109,7 +114,10 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<V
     let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
     else {
-        return Err(Stop::failed(FailureCode::EncodeFailed, "the trial's output has no decodable frame"));
+        return Err(Stop::failed(
+            FailureCode::EncodeFailed,
+            "a short test encode with the job's settings produced no decodable frame",
+        ));
     };
     losses::of_video((stream, &frame), (output_stream, output_frame), spec, &mut findings);
     losses::of_tracks(&tracks, &output, spec, &mut findings);
@@ -125,7 +133,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn AgentHost) -> Result<V
     if !outline.is_valid() {
         return Err(Stop::failed(
             FailureCode::UnsupportedInput,
-            "the frame size, duration or packet count exceeds its limit",
+            "the video's frame size, duration or packet count exceeds its limit",
         ));
     }
     host.progress(900, 1000)?;
@@ -149,7 +157,8 @@ impl Source {
             Err(error) if error.0.contains("not on whitelist") => {
                 return Err(Stop::failed(
                     FailureCode::InputIsAPlaylist,
-                    "the input's format references other files or URLs",
+                    "the input's format references other files or URLs, as a playlist does; upload a self-contained \
+                     video file",
                 ));
             }
             Err(error) => return Err(error.into_stop(FailureCode::InputUnreadable)),
@@ -158,7 +167,9 @@ impl Source {
         Ok(Source { media, listing })
     }
 
-    /// Returns the first video stream. Remuxing can turn cover art into a stream with one frame, so those come last.
+    /// Returns the video stream to transcode, which is the first one that has several packets. Streams with a single
+    /// packet are chosen only if there is no other, because they may be cover art that remuxing has turned into a
+    /// stream.
     fn video(&self) -> Result<&Stream, Stop> {
         let videos = self.media.streams.iter().filter(|stream| stream.is_video());
         // Streams with several packets rank 0, those with one rank 1, and empty ones rank 2.
@@ -166,7 +177,9 @@ impl Source {
         video.ok_or_else(|| Stop::failed(FailureCode::NoVideo, "input has no decodable video stream"))
     }
 
-    /// Replaces a source that has timestamp discontinuities with a continuous copy, and uploads that.
+    /// If the source is an MPEG-TS or MPEG-PS file with timestamp discontinuities, replaces it with a copy whose
+    /// timestamps are continuous, and uploads the copy. Returns the copy's digest, or `None` if the source was left as
+    /// it is.
     ///
     /// Discontinuities are common in broadcasts and joined recordings. ffmpeg removes them from MPEG-TS and MPEG-PS by
     /// shifting all later packets, which works only when it reads from the start.
@@ -239,12 +252,16 @@ fn adjusted_origin_us(origin_us: i64, media: &Media, index: &Index, first: i64, 
     let is_replaced = origin_us == media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&media.demuxer());
     let origin_us = if is_replaced { origin_us - 1 } else { origin_us };
     if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
-        return Err(Stop::failed(FailureCode::TimeOutOfRange, format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
+        return Err(Stop::failed(
+            FailureCode::TimeOutOfRange,
+            format!("a timestamp exceeds {} µs, which is the limit for an input video", TIME_US_MAX / 2),
+        ));
     }
     Ok(origin_us)
 }
 
-/// Encodes a short trial segment, and returns the frame format for [`mux_trial`]. `frame` is the source's first frame.
+/// Encodes the first frames of the video as a trial, to check that ffmpeg accepts the job's settings. Returns the
+/// provisional format of the output's frames, which [`mux_trial`] needs. `frame` is the source's first frame.
 fn encode_trial(
     spec: &Spec,
     outline: &Outline,
@@ -278,7 +295,7 @@ fn encode_trial(
     Ok(format_of(encoded.unwrap_or_default().first_frame(0).unwrap_or(frame)))
 }
 
-/// Returns the duration of each of the outline's segments, given the time of every frame in ticks.
+/// Returns the duration of each of the video's segments in microseconds, given the time of every frame in ticks.
 fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<u64> {
     // One past the last frame, this returns the end of the video.
     let start_us =
@@ -348,8 +365,8 @@ fn timescale(spec: &Spec, index: &Index) -> u32 {
     timescale.min(TIMESCALE_MAX)
 }
 
-/// Muxes the trial's segment with the first second of the other tracks. Returns the tracks that ffmpeg accepts, what
-/// ffprobe shows of the output, and the index of its video stream.
+/// Writes a short test output from the trial encode and the first second of the other tracks, to find out which tracks
+/// the container accepts. Returns those tracks, ffprobe's report on the test output, and the index of its video stream.
 fn mux_trial(
     spec: &Spec,
     outline: &Outline,
@@ -371,7 +388,8 @@ fn mux_trial(
     Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, video_position))
 }
 
-/// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.
+/// Splits the video into segments, and returns the number of frames in each. The split depends only on the source and
+/// the job's spec, not on the agents, so that the output is reproducible.
 fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
     let video = &spec.video;
     let keyint = video.args.keyint().map(u64::from);

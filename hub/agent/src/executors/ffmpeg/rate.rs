@@ -1,4 +1,4 @@
-//! The rate control of one run of ffmpeg.
+//! The settings that control the bitrate and quality of one run of ffmpeg, and their translation into ffmpeg's options.
 
 use crate::runner::SandboxPolicy;
 use forge_adapters::ffmpeg::codec::{VideoCodec, Word};
@@ -17,7 +17,8 @@ pub struct Rate<'a> {
     buffer: Option<Buffer>,
     /// The pass of a two-pass encode: 1 writes the encoder's statistics, and 2 reads them.
     pub pass: Option<u8>,
-    /// Whether the run only measures a segment.
+    /// Whether the run is only a test encode that measures how large a segment gets, in order to plan bitrates. Its
+    /// output is discarded.
     pub is_analysis: bool,
 }
 
@@ -33,13 +34,15 @@ impl<'a> Rate<'a> {
         }
     }
 
-    /// Returns the settings for measuring a segment at a percentage of the codec's highest rate factor.
+    /// Returns the settings for a fast test encode that measures how large a segment gets. Its constant rate factor
+    /// (CRF) is `crf_percent` percent of the codec's maximum.
     pub fn for_analysis(codec: VideoCodec, crf_percent: u64) -> Rate<'a> {
         let crf = codec.crf().map(|(_, max)| (max * crf_percent / 100) as u8);
         Rate { codec, preset: codec.analysis_preset(), crf, bitrate: None, buffer: None, pass: None, is_analysis: true }
     }
 
-    /// Returns these settings for a video whose segments have different targets, up to `bitrate_max`.
+    /// Adapts these settings to a video whose segments have different target bitrates, of which `bitrate_max` is the
+    /// highest.
     ///
     /// Segments can be joined only if their headers are equal. Without a bitrate cap, x264 and x265 derive the level in
     /// the headers from each segment's target, so they all get the same cap, eight times the highest target.
@@ -52,9 +55,11 @@ impl<'a> Rate<'a> {
         self
     }
 
-    /// Returns these settings with another target, as far as the cap allows.
+    /// Returns these settings with `bitrate` as the target. The target is kept just below the bitrate cap, if there is
+    /// one, and is at least `BITRATE_MIN`.
     pub fn aiming_at(self, bitrate: u64) -> Rate<'a> {
-        // x264 takes a target that equals the cap for a constant bitrate, and writes other headers.
+        // If the target equals the cap, x264 switches to constant bitrate and writes different headers, so stay below
+        // it.
         let cap = self.buffer.map_or(BITRATE_MAX, |buffer| buffer.rate.saturating_sub(1000));
         Rate { bitrate: Some((bitrate.min(cap.into()) as u32).max(BITRATE_MIN)), ..self }
     }
@@ -64,9 +69,11 @@ impl<'a> Rate<'a> {
         Rate { pass: Some(pass), ..self }
     }
 
-    /// Returns the option that tells the encoder for how many ticks of its time base a frame lasts, if it has to be told.
+    /// Returns the ffmpeg option that tells the encoder that a frame lasts `ticks` ticks of its time base, or `None` if
+    /// the encoder does not need it.
     ///
-    /// Before ffmpeg 7, libvpx assumes one tick, and spends a fraction of its bitrate.
+    /// Only libvpx before ffmpeg 7 needs it. It assumes that a frame lasts one tick, and would then use only a fraction
+    /// of the target bitrate.
     pub fn frame_duration(&self, ticks: i64, policy: &SandboxPolicy) -> Option<String> {
         let build = super::installed::build(policy).ok()?;
         let (_, version) = build.version_text.split_once("\nlibavcodec")?;

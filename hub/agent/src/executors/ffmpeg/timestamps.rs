@@ -28,7 +28,8 @@ pub fn hash(bytes: &[u8]) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
-/// Hashes timestamps relative to the first.
+/// Hashes a sequence of timestamps after subtracting the first from each, so that shifting all of them does not change
+/// the hash.
 pub fn hash_times(times: &[i64]) -> u32 {
     hash(&times.iter().flat_map(|time| (time - times[0]).to_le_bytes()).collect::<Vec<u8>>())
 }

@@ -19,13 +19,13 @@ const TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 const VERSION_TIME_MAX: Duration = Duration::from_secs(60);
 const ENVIRONMENT: [(&str, &str); 4] =
     [("AV_LOG_FORCE_NOCOLOR", "1"), ("LC_ALL", "C"), ("SVT_LOG", "1"), ("TMPDIR", ".")];
-/// The end of ffmpeg's progress output that contains its last report.
+/// How many bytes are read from the end of ffmpeg's progress output, which is enough to contain its latest report.
 const REPORT_BYTES: u64 = 1024;
 /// Maximum length of the log excerpt in an error message.
 const EXCERPT_BYTES_MAX: usize = 1200;
 const LINES_MAX: usize = 40;
 const LOG_BYTES_MAX: u64 = 1 << 20;
-/// A longer line of output is read as several.
+/// The longest line that is read from ffmpeg's or ffprobe's output at once. A longer line is split into several.
 const LINE_BYTES_MAX: u64 = 4096;
 
 /// `strerror` messages for `ENOSPC` and `EDQUOT`.
@@ -34,7 +34,8 @@ const DISK_FULL_MESSAGES: [&str; 2] = ["No space left on device", "Disk quota ex
 /// How ffmpeg releases report a packet that cannot be decoded.
 pub const DECODING_ERRORS: [&str; 4] =
     ["Error while decoding stream", "Error submitting packet to decoder", "Decoding error", "Error decoding subtitles"];
-/// How `-v level+info` marks a line that reports no problem. Such lines quote the source's tags.
+/// The tag with which ffmpeg, under `-v level+info`, marks informational log lines. These are skipped when the log is
+/// searched for errors, because they quote the source's metadata, which could contain any text.
 const INFO: &str = "[info]";
 /// The line that `-v level+info` prints when the first frame reaches the encoder.
 const OUTPUT_STARTED: &str = "[info] Output #0";
@@ -58,13 +59,14 @@ const REFERENCING_DEMUXERS: [&str; 16] = [
     "vobsub",
     "webm_dash_manifest",
 ];
-/// The demuxers for the files that shards write.
+/// The ffmpeg demuxers that are allowed when the agent reads back a segment or an output that it has encoded.
 pub const OUTPUT_DEMUXERS: &str = "mov,matroska";
 
 /// File name of the source in the scratch directory.
 pub const INPUT: &str = "in";
 
-/// Returns whether a format cannot refer to other files or URLs, as a playlist does.
+/// Returns whether files in this demuxer's format are self-contained. It is `false` for formats that can refer to other
+/// files or URLs, such as playlists.
 pub fn is_self_contained(demuxer: &str) -> bool {
     !REFERENCING_DEMUXERS.contains(&demuxer)
 }
@@ -113,7 +115,7 @@ pub fn upload(name: &str, scratch: &Scratch, host: &dyn AgentHost) -> Result<Blo
     if bytes > OUTPUT_BYTES_MAX {
         return Err(Stop::failed(
             FailureCode::OutputTooLarge,
-            format!("{bytes} bytes exceed the limit of {OUTPUT_BYTES_MAX}"),
+            format!("the video file is too large to store: {bytes} bytes exceed the limit of {OUTPUT_BYTES_MAX}"),
         ));
     }
     let (digest, bytes) = host.blobs().put(&mut scratch.parts(name.into(), 0..bytes))?;
@@ -136,7 +138,7 @@ pub fn lines(name: &str, scratch: &Scratch) -> Result<impl Iterator<Item = Strin
     }))
 }
 
-/// Whether the last run's warnings and errors contain one of `messages`.
+/// Whether any warning or error in the log of the last ffmpeg or ffprobe run contains one of `messages`.
 ///
 /// # Errors
 /// Fails if the log cannot be opened.
@@ -144,7 +146,8 @@ pub fn is_logged(messages: &[&str], scratch: &Scratch) -> Result<bool, Stop> {
     Ok(lines(LOG, scratch)?.any(|line| reports(&line, messages)))
 }
 
-/// Like [`is_logged`], but only after the first frame of the output. The run must have used `-v level+info`.
+/// Like [`is_logged`], but ignores what ffmpeg logged before it started to write the output. The run must have used `-v
+/// level+info`.
 ///
 /// # Errors
 /// Fails if the log cannot be opened.
@@ -270,7 +273,8 @@ fn run(
     }
 }
 
-/// Returns a deduplicated log excerpt that keeps the end and the beginning, where the root cause usually is.
+/// Returns an excerpt of ffmpeg's log for an error message, without repeated lines. If the log is too long, lines are
+/// dropped from the middle, because the root cause is usually at the beginning or the end.
 pub fn summarize_log(scratch: &Scratch) -> String {
     let mut lines: Vec<String> = Vec::new();
     for line in scratch.head(LOG, LOG_BYTES_MAX).lines().filter(|line| !line.contains(INFO)).map(without_address) {

@@ -1,4 +1,5 @@
-//! Decides which of the source's streams the output gets, and how. Whether the container accepts them is left to ffmpeg.
+//! Decides which of the source's streams go into the output, and whether each is copied or converted. To find out what
+//! the container accepts, it lets ffmpeg write a short test output.
 
 use super::ffprobe::Stream;
 use super::findings::{Findings, located};
@@ -66,9 +67,10 @@ pub fn retain_usable(
     *streams = kept;
     let exists = |track: u8| streams.iter().any(|s| s.codec_type == "audio" && s.number == u16::from(track));
     match requested_audio.find(|audio| !exists(audio.track)) {
-        Some(audio) => {
-            Err(Stop::failed(FailureCode::NoSuchTrack, format!("audio track {} is absent or empty", audio.track)))
-        }
+        Some(audio) => Err(Stop::failed(
+            FailureCode::NoSuchTrack,
+            format!("audio track {} is absent or empty in the input, but the job asks for it", audio.track),
+        )),
         None => Ok(()),
     }
 }
@@ -126,7 +128,7 @@ pub fn wanted<'a>(
     wanted.sort_by_key(|wanted| matches!(wanted.roles[0], Role::Cover | Role::Attachment));
     let count = wanted.iter().filter(|wanted| wanted.roles[0] != Role::Attachment).count();
     if count > TRACKS_MAX {
-        let detail = format!("{count} tracks exceed the limit of {TRACKS_MAX}");
+        let detail = format!("the output would have too many tracks: {count} tracks exceed the limit of {TRACKS_MAX}");
         return Err(Stop::failed(FailureCode::UnsupportedInput, detail));
     }
     Ok(wanted)
@@ -155,13 +157,16 @@ fn encoding(
     }
 }
 
-/// Writes a short output with these tracks.
+/// A function that tests whether ffmpeg can write these tracks to the output's container, by writing a short output.
+/// The inner error is ffmpeg's refusal.
 pub type TryMux<'a> = &'a mut dyn FnMut(&[Track]) -> Result<Result<(), ToolError>, Stop>;
 
-/// Returns the tracks that ffmpeg accepts. The last call of `try_mux` has exactly those.
+/// Finds out which of the `wanted` tracks ffmpeg can write to the output's container, and in which form, by calling
+/// `try_mux` with candidates. Returns the accepted tracks. The last call of `try_mux` is for exactly those tracks, so
+/// its output can be inspected.
 ///
 /// # Errors
-/// Fails with `unsupported_codec` if it rejects a track that the spec names, or with `mux_failed`.
+/// Fails with `unsupported_codec` if ffmpeg rejects a track that the spec names, or with `mux_failed`.
 pub fn negotiate(
     wanted: &[Wanted<'_>],
     spec: &Spec,

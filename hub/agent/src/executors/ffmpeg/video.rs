@@ -7,25 +7,31 @@ use forge_adapters::ffmpeg::options::{self, Route};
 use forge_adapters::ffmpeg::spec::{Spec, Video};
 use serde::{Deserialize, Serialize};
 
-/// The properties of the first frame, which every segment is given.
+/// The pixel format, colour space and HDR metadata of the source's first frame. Every segment is encoded with these
+/// properties.
 ///
 /// An encoder takes them from the first frame it sees. Without this, a source that changes them midway, such as a
 /// broadcast with adverts, would produce segments that cannot be joined.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Properties {
     pix_fmt: Word,
-    /// Range, matrix, primaries and transfer characteristics.
+    /// ffmpeg's names for the video's colour range, colour matrix, colour primaries and transfer characteristics, in
+    /// that order.
     colour: [Word; 4],
     /// SMPTE ST 2086: x and y of green, blue, red and white in units of 0.00002, then the maximum and the minimum
     /// luminance in units of 0.0001 cd/m².
     mastering_display: Option<[u64; 10]>,
-    /// MaxCLL and MaxFALL in cd/m².
+    /// The HDR content light levels, in cd/m²: that of the brightest pixel (MaxCLL), and the highest average of a frame
+    /// (MaxFALL).
     light_level: Option<[u64; 2]>,
-    /// The decoder, if ffmpeg's own would ignore the alpha channel.
+    /// The decoder to use instead of ffmpeg's default. It is set only if the default would ignore the video's alpha
+    /// channel.
     pub decoder: Option<Word>,
-    /// Whether RGB becomes YUV, once the trial has determined that. ffmpeg uses the BT.601 matrix without saying so.
+    /// Whether the encode converts RGB to YUV, which is known after the first stage's trial encode. ffmpeg then uses
+    /// the BT.601 matrix but does not record that in the output, so the agent has to.
     pub is_from_rgb: bool,
-    /// The output's width and height and its sample aspect ratio, once the trial has determined them.
+    /// The output's (width, height) and its sample aspect ratio. `None` until the first stage's trial encode has
+    /// determined them.
     pub geometry: Option<((u32, u32), (u32, u32))>,
 }
 
@@ -46,7 +52,8 @@ impl Properties {
         }
     }
 
-    /// Returns the filters that precede the deinterlacer.
+    /// Returns the ffmpeg filters that give every frame the pixel format and colour properties of the source's first
+    /// frame. They run before the deinterlacer.
     pub fn conform(&self) -> String {
         let [range, matrix, primaries, transfer] = &self.colour;
         format!(
@@ -55,7 +62,8 @@ impl Properties {
         )
     }
 
-    /// Returns the filters that follow the deinterlacer.
+    /// Returns the ffmpeg filters that run after the deinterlacer: the job's own filters, and scaling to the output's
+    /// size.
     pub fn filters(&self, video: &Video) -> Vec<String> {
         let mut chain: Vec<String> = video.filters.iter().map(Filter::to_filtergraph).collect();
         // To ffmpeg, -2 means the even size that keeps the aspect ratio.
@@ -125,13 +133,15 @@ impl Properties {
     }
 }
 
-/// Returns the options from the codec's table that are set: ffmpeg's flags, and the encoder's own as `:key=value…`.
+/// Translates the encoder options that the job has set. Returns those that are flags of ffmpeg itself, and those that
+/// go into the encoder's parameter string, formatted as `:key=value…`.
 fn table_options(video: &Video, rate: Rate<'_>) -> (Vec<String>, String) {
     let mut flags = Vec::new();
     let mut parameters = String::new();
     for (field, route) in options::table(video.codec) {
         let Some(value) = video.args.options.get(field.name) else { continue };
-        // An analysis has its own preset, with which other options may conflict. Only keyframes matter to its sizes.
+        // A test encode that only measures sizes uses its own preset, with which the job's options may conflict. Of
+        // those options, only the keyframe interval matters to the measurement.
         if rate.is_analysis && field.name != "keyint" {
             continue;
         }

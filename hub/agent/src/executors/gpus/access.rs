@@ -6,15 +6,17 @@ use forge_event::Resources;
 use forge_event::gpu::{Amount, WHOLE_PERMILLE};
 use std::fs;
 
-/// Where CUDA looks up the hardware.
+/// The folders in which CUDA looks up the hardware, and which a task with a GPU must therefore be able to read.
 pub const READABLE: [&str; 4] = ["/sys/bus", "/sys/class", "/sys/devices", "/sys/module"];
 /// The devices that every CUDA program needs besides its GPUs.
 const CONTROL_DEVICES: [&str; 3] = ["nvidiactl", "nvidia-uvm", "nvidia-uvm-tools"];
 pub const VARIABLE: &str = "CUDA_VISIBLE_DEVICES";
-/// Where a task in an image finds the [`driver_files`].
+/// The folder at which a task that runs in a container image finds the NVIDIA driver's libraries and tools. See
+/// [`driver_files`].
 pub const DRIVER_MOUNT: &str = "/task/nvidia";
 
-/// Returns the libraries and tools that have to match the kernel's driver, and so cannot be part of an image.
+/// Returns read-only mounts for this machine's NVIDIA libraries and tools, for a task that runs in a container image.
+/// They must match the kernel's driver, so the image cannot bring its own.
 pub fn driver_files() -> Vec<Mount> {
     let folders = [format!("/usr/lib/{}-linux-gnu", std::env::consts::ARCH), "/usr/lib64".into(), "/usr/lib".into()];
     let is_driver = |name: &str| {
@@ -60,10 +62,11 @@ pub fn share_variables(Resources { gpu_permille, .. }: Resources) -> Vec<(String
 pub struct Assigned(pub(super) Vec<Gpu>);
 
 impl Assigned {
-    /// Returns the value of [`VARIABLE`].
+    /// Returns the value of `CUDA_VISIBLE_DEVICES` ([`VARIABLE`]) that selects this task's GPUs.
     ///
-    /// CUDA numbers only the GPUs that it can open, and in a sandbox those are just the task's. Some versions of vLLM and
-    /// DeepSpeed can parse nothing but numbers, so UUIDs are used only where the other devices are still in sight.
+    /// CUDA numbers only the GPUs that it can open, and in a sandbox those are just the task's. Some versions of vLLM
+    /// and DeepSpeed can parse only numbers, so UUIDs are used only if the sandbox has no namespaces to hide the other
+    /// GPUs' devices.
     pub fn names(&self, isolation: Isolation) -> String {
         let name = |(position, gpu): (usize, &Gpu)| match &gpu.uuid {
             Some(uuid) if !isolation.has_namespaces() => uuid.clone(),

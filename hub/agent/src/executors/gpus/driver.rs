@@ -10,13 +10,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-/// Has a directory for each GPU, named after its PCI address.
+/// The NVIDIA driver's folder, relative to the root directory. It has a subfolder for each GPU, named after the GPU's
+/// PCI address.
 const DRIVER_FOLDER: &str = "proc/driver/nvidia/gpus";
 const QUERY: [&str; 2] = ["--query-gpu=name,memory.total,uuid,mig.mode.current", "--format=csv,noheader,nounits"];
 /// Timeout for a program that uses the driver. Without persistence mode, each GPU takes seconds to wake up.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Where an inventory looks for GPUs.
+/// The paths and environment settings that the agent uses to discover its GPUs. Tests supply their own to simulate a
+/// machine.
 #[derive(Debug, Default)]
 pub struct GpuSources {
     /// The folder that contains `dev` and `proc`.
@@ -27,7 +29,8 @@ pub struct GpuSources {
     pub library_path: String,
     /// The agent's `CUDA_VISIBLE_DEVICES`.
     pub visible: Option<String>,
-    /// Whether the agent's command line contains its token.
+    /// Whether the agent's enrolment token is on its command line. Under some sandboxes, a task with a GPU could read
+    /// it there, so no GPUs are offered.
     pub has_token_argument: bool,
 }
 
@@ -47,7 +50,7 @@ pub(super) struct Gpu {
 }
 
 impl GpuSources {
-    /// Returns the machine as this process sees it.
+    /// Returns the real settings for discovering GPUs, from this process's environment and command line.
     pub fn this() -> GpuSources {
         let is_token = |word: &[u8]| word == b"--token" || word.starts_with(b"--token=");
         let visible = match std::env::var(super::VARIABLE) {
@@ -64,7 +67,9 @@ impl GpuSources {
         }
     }
 
-    /// Lists the paths that come and go with GPUs and their driver, and whether tasks may use each. This wakes no GPU.
+    /// Returns a cheap summary of the machine's GPU setup, which shows whether the GPUs must be examined again. It
+    /// lists the paths that appear and disappear with GPUs and their driver, each with whether tasks may use it. This
+    /// does not wake any GPU.
     pub(super) fn fingerprint(&self) -> Vec<(PathBuf, bool)> {
         let mut paths = self.entries(DRIVER_FOLDER, "");
         paths.extend(self.entries("dev", "nvidia"));
@@ -97,7 +102,8 @@ impl GpuSources {
         Ok(listed.map(|(index, gpu)| Gpu { index, device: self.device(index), ..gpu }).collect())
     }
 
-    /// Returns the GPUs that the agent can open, with the details that `nvidia-smi` has `listed`.
+    /// Returns the GPUs whose devices the agent can open, completed with the details that `nvidia-smi` has `listed`.
+    /// Adds each to `seen`, and adds a warning to `findings` about any that cannot be opened.
     ///
     /// Returns `None` if the driver has no GPUs in `/proc`, as is the case under WSL and gVisor.
     pub(super) fn accessible(
@@ -156,7 +162,8 @@ impl GpuSources {
     }
 }
 
-/// Checks that tasks may read and write a device. Those of an agent that runs as root are `nobody`.
+/// Checks that tasks may read and write a device. If the agent runs as root, its tasks run as `nobody`, so the device
+/// must be accessible to all users.
 fn check_permissions(device: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() && device.metadata()?.mode() & 0o006 != 0o006 {
         return Err(io::ErrorKind::PermissionDenied.into());

@@ -1,4 +1,5 @@
-//! An agent's GPUs. One inventory decides both what is offered and what is handed out.
+//! An agent's GPUs. A single inventory determines both which GPUs the agent offers to the hub and which devices its
+//! tasks get, so the two always agree.
 //!
 //! The hub chooses a task's GPUs by number, and the run queue holds the task back until they have room. The inventory only
 //! says which device each number stands for.
@@ -23,29 +24,33 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a probe is trusted unless devices come or go. A driver can also break, or be repaired, in place.
+/// How long the agent waits before it examines its GPUs again, unless devices appear or disappear. The check has to be
+/// repeated, because a driver can break or be repaired without any device changing.
 const PROBE_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a probe that has found no usable GPU is trusted.
+/// How long the agent waits before it examines its GPUs again if it found no usable GPU.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The GPUs of one agent. It is empty until its first [refresh](Inventory::refresh), and the default one stays empty.
+/// The GPUs that one agent offers. The list is empty until the first [refresh](Inventory::refresh). An inventory that
+/// was created with `default` never has any GPUs.
 #[derive(Debug, Default)]
 pub struct Inventory {
     machine: Option<GpuSources>,
     declared: Option<String>,
-    /// The offered GPUs, by number. Tasks read this, so it is never locked during a probe.
+    /// The GPUs that the agent offers, indexed by the numbers that the hub uses for them. Starting tasks read this
+    /// list, so it is not kept locked during the slow examination of the GPUs.
     offered: Mutex<Vec<Gpu>>,
     last_probe: Mutex<Probe>,
 }
 
-/// The probe results that are kept from one refresh to the next.
+/// What the agent found when it last examined its GPUs. It is kept from one refresh to the next.
 #[derive(Debug, Default)]
 struct Probe {
     fingerprint: Vec<(PathBuf, bool)>,
     isolation: Option<Isolation>,
     valid_until: Option<Instant>,
     findings: Vec<Finding>,
-    /// The last answer of `nvidia-smi`, so that one failure does not change the offer.
+    /// The GPUs that `nvidia-smi` listed when it last succeeded. They are reused if it fails, so that a single failure
+    /// does not change which GPUs the agent offers.
     listed: Vec<Gpu>,
     /// The driver's folders of all GPUs that the agent has ever been able to open.
     seen: BTreeSet<PathBuf>,
@@ -59,14 +64,17 @@ impl Inventory {
         Inventory::new(GpuSources::this(), None)
     }
 
-    /// Returns the inventory of a machine whose owner may have `declared` GPUs, as in `a100:4:80GiB`.
+    /// Creates the GPU inventory of a machine. `declared` is the owner's description of the GPUs to offer, if any, such
+    /// as `a100:4:80GiB`.
     ///
-    /// A declaration selects from what the driver has. Without NVIDIA's driver, it is taken on trust.
+    /// A declaration selects among the GPUs that NVIDIA's driver reports. If the machine has no such driver, the
+    /// declared GPUs are offered without a check.
     pub fn new(machine: GpuSources, declared: Option<String>) -> Inventory {
         Inventory { machine: Some(machine), declared, ..Inventory::default() }
     }
 
-    /// Returns what the agent offers, as in `a100-sxm4-80gb:4:80GiB`.
+    /// Describes the GPUs that the agent offers, as model, count and memory (`a100-sxm4-80gb:4:80GiB`). Returns `None`
+    /// if it offers none.
     pub fn offer(&self) -> Option<String> {
         let gpus = lock(&self.offered);
         let model = &gpus.first()?.model;
@@ -93,10 +101,11 @@ impl Inventory {
         Ok(Assigned(gpus))
     }
 
-    /// Brings the inventory up to date, and tries CUDA in the tasks' `sandbox` with a workspace in `scratch`.
+    /// Examines the machine's GPUs again if necessary, updates the list of those on offer, and returns the findings.
+    /// This includes a test that CUDA starts in the tasks' `sandbox`, with a working directory in `scratch`.
     ///
-    /// Most calls only list two directories. If something has changed or the last probe is old, this blocks for seconds,
-    /// or for minutes if the driver hangs.
+    /// Most calls only list two directories. If the devices have changed or the last examination is old, the call
+    /// blocks for seconds, or for minutes if the driver hangs.
     pub fn refresh(&self, sandbox: Option<&Sandbox>, scratch: &Path) -> Vec<Finding> {
         let Some(machine) = &self.machine else { return Vec::new() };
         let mut probe = lock(&self.last_probe);
@@ -142,7 +151,7 @@ impl Inventory {
         probe.valid_until = Some(Instant::now() + if gpus.is_empty() { RETRY_INTERVAL } else { PROBE_INTERVAL });
         *lock(&self.offered) = gpus;
         findings.push(Finding::ok(
-            self.offer().map_or("no GPUs to offer".into(), |offer| format!("GPUs to offer: {offer}")),
+            self.offer().map_or("this agent has no GPUs to offer".into(), |offer| format!("GPUs to offer: {offer}")),
         ));
         probe.findings.clone_from(&findings);
         findings

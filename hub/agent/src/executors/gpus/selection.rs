@@ -14,7 +14,8 @@ fn mig_is_left_out(name: &str) -> Finding {
     )
 }
 
-/// Returns the GPUs that the agent's own [`VARIABLE`] lists, by their indexes or the starts of their UUIDs.
+/// Returns those of `gpus` that the agent's own `CUDA_VISIBLE_DEVICES` ([`VARIABLE`]) selects. Its value, `variable`,
+/// lists indexes or prefixes of UUIDs.
 pub fn visible(gpus: &[Gpu], variable: &str, findings: &mut Vec<Finding>) -> Vec<Gpu> {
     let mut visible = Vec::new();
     // An empty list and -1 are the usual ways to hide all GPUs.
@@ -39,7 +40,8 @@ pub fn visible(gpus: &[Gpu], variable: &str, findings: &mut Vec<Finding>) -> Vec
     visible
 }
 
-/// Returns whole GPUs of one model: the one that the owner has `declared`, or else the one with the most memory.
+/// Selects the GPUs to offer, which must all be of one model: the model that the owner has `declared`, or else the one
+/// with the most memory. GPUs that are partitioned with MIG are left out.
 pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<Finding>) -> Vec<Gpu> {
     for gpu in gpus.extract_if(.., |gpu| gpu.is_partitioned) {
         findings.push(mig_is_left_out(&format!("GPU {} ({})", gpu.index, gpu.model)));
@@ -54,7 +56,7 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     if declared.is_none() {
         for other in other_models {
             findings.push(Finding::warning(
-                format!("the {other} is left out, because an agent offers only one GPU model"),
+                format!("the {other} is left out of the GPUs on offer, because an agent offers only one GPU model"),
                 format!(
                     "to offer it too, run a second agent with `--gpu {other}`, \
                      and divide --cpus and --memory between them"
@@ -66,7 +68,7 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
         && gpus.len() < declared.device_count() as usize
     {
         findings.push(Finding::warning(
-            format!("--gpu {declared} declares more such GPUs than the {} that the agent can use", gpus.len()),
+            format!("--gpu {declared} declares more GPUs of that model than the {} that the agent can use", gpus.len()),
             format!(
                 "correct or omit --gpu (usable models: {})",
                 if usable_models.is_empty() { "none" } else { usable_models.as_str() }
@@ -77,7 +79,8 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     gpus
 }
 
-/// Orders `gpus` so that as many as possible keep the numbers that they had `before`, since running tasks hold those.
+/// Reorders `gpus` so that as many as possible have the same position as in the list `before`. The hub refers to a GPU
+/// by its position, and running tasks have already been assigned GPUs that way.
 pub fn keep_numbers(gpus: &mut [Gpu], before: &[Gpu]) {
     for (number, old) in before.iter().enumerate().take(gpus.len()) {
         if let Some(position) = gpus.iter().position(|gpu| gpu.device == old.device) {

@@ -1,4 +1,5 @@
-//! Initializes CUDA as a task would. A working `nvidia-smi` proves nothing, because it needs far less than CUDA does.
+//! Tests that CUDA can be initialized in the way that a task would do it. A working `nvidia-smi` does not prove that,
+//! because it needs access to far less than CUDA does.
 
 use super::driver::{Gpu, GpuSources, TIME_MAX};
 use super::{Assigned, READABLE, VARIABLE};
@@ -63,7 +64,7 @@ impl From<Verdict> for Finding {
     fn from(verdict: Verdict) -> Finding {
         let repair = "look for the driver's errors with `sudo dmesg | grep NVRM`; after a driver upgrade, reboot";
         match verdict {
-            Verdict::Passed(Place::Outside) => Finding::ok("CUDA starts"),
+            Verdict::Passed(Place::Outside) => Finding::ok("CUDA starts on this machine"),
             Verdict::Passed(Place::Sandbox) => Finding::ok("CUDA starts in the sandbox"),
             Verdict::Skipped(reason) => Finding::warning(
                 format!("the CUDA self-test was skipped: {reason}"),
@@ -82,8 +83,8 @@ impl From<Verdict> for Finding {
     }
 }
 
-/// Tries `gpus`, which must not be empty. The run outside the sandbox comes first, because after a boot it creates
-/// `/dev/nvidia-uvm`, which a task cannot do.
+/// Tests whether CUDA starts with `gpus`, which must not be empty, first outside the sandbox and then inside it. The
+/// order matters: after a boot, the first use of CUDA creates `/dev/nvidia-uvm`, which a sandboxed task cannot do.
 pub fn run(machine: &GpuSources, gpus: &[Gpu], sandbox: Option<&Sandbox>, scratch: &Path) -> Verdict {
     // The system's interpreter is the one most likely to run in the sandbox.
     let Some(python) = on_path("python3", &machine.search_path).min_by_key(|path| !path.starts_with("/usr/bin")) else {

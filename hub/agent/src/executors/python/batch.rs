@@ -1,9 +1,11 @@
-//! Runs the calls of one lease, and collects a record for each.
+//! Runs a batch of Python calls, which are the tasks of one lease, in a worker process. For each call it collects a
+//! *record*: the pickled return value or exception, or a description of the failure.
 //!
-//! A batch ends with the first call that fails or is slow. The hub queues the others again.
+//! A batch ends early at the first call that fails or is slow. The hub then queues the remaining calls again.
 //!
-//! What earlier calls have left in a worker must not fail a later one. So a call that fails on a used worker, in a way that
-//! leftovers can explain, is repeated once on a new worker, within the same attempt.
+//! Workers are reused, but the memory and files that earlier calls have left in a worker must not make a later call
+//! fail. If a call fails on a used worker in a way that such leftovers could explain, it is repeated once on a new
+//! worker, within the same attempt.
 
 mod interruption;
 mod mappings;
@@ -35,18 +37,21 @@ use std::time::{Duration, Instant};
 
 /// How long an interpreter may take to start. That does not count towards the time limit of a call.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
-/// A batch that takes less than a tick of the CPU clock is not worth measuring.
+/// The resource usage of a batch of Python calls is measured only if the batch takes at least this long. CPU time is
+/// counted in ticks of 10 ms, so shorter batches cannot be measured accurately.
 const MEASURED_TIME_MIN: Duration = Duration::from_millis(10);
-/// Maximum size of a message that is not a record.
+/// The maximum size of a control message from a Python worker, such as a request for data. It does not apply to return
+/// values and exceptions.
 const MESSAGE_BYTES_MAX: u64 = 4 * FIELDS_BYTES_MAX as u64;
-/// How much of its standard error is quoted if an interpreter does not start.
+/// If a Python interpreter fails to start, the error quotes at most this many bytes from the end of its stderr.
 const QUOTED_BYTES_MAX: u64 = 600;
-/// The part of a task's value that is kept free for the records that the agent adds.
+/// The number of bytes by which a worker's limit for return values is below the hub's limit. This leaves room for the
+/// description of a failure, which the agent may append.
 const ADDED_BYTES_MAX: u64 = 16 << 10;
 const REPEAT_NOTICE: &[u8] =
     b"forge: repeating the call on a new worker, without the memory and files of earlier calls\n";
 
-/// A lease's calls, and what has become of them so far.
+/// The Python calls that one lease covers, with their results and resource usage so far.
 pub struct Batch<'a> {
     spec: &'a Spec,
     payload: &'a Payload,
@@ -64,12 +69,13 @@ pub struct Batch<'a> {
     records: Records<'a>,
     sums: CallSums,
     patterns: Vec<Pattern>,
-    /// The changes to a writable copy that cannot be kept.
+    /// The files that the calls wrote but that are not stored, because they are not outputs or cannot be kept. They are
+    /// reported to the user.
     discarded: Discarded,
     deleted: Discarded,
     folder: &'a Path,
     disk_bytes: u64,
-    /// The limit on the records that workers send.
+    /// The maximum size of a pickled return value or exception that a worker may send.
     value_bytes_max: u64,
     outcome: Outcome,
     /// Whether the current call's failure could be due to state that earlier calls left in the worker.
@@ -82,7 +88,8 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// Reads the task's part of the index. Large records and outputs will be kept in `folder`.
+    /// Prepares the batch of calls that a lease covers, by looking up where each call's arguments are stored. Large
+    /// return values and output files will be kept in `folder`.
     pub fn new(
         spec: &'a Spec,
         payload: &'a Payload,
@@ -120,7 +127,8 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Runs the calls in a `warm` process or one from `start`, and returns the process unless a call has ended it.
+    /// Runs the batch's calls in the `warm` worker process, or in a new one from `start` if there is none. Returns the
+    /// process for reuse, or `None` if it has ended or is not fit for another call.
     ///
     /// # Errors
     /// Fails if the shard is cancelled, if the interpreter does not start, or if a blob or the agent's disk fails.
@@ -163,7 +171,7 @@ impl<'a> Batch<'a> {
 
     /// Runs the calls from the current one on, until the batch ends.
     fn run_in(&mut self, process: &mut Process) -> Result<(), Stop> {
-        // A process that has not had a job yet is still starting up.
+        // A process that has not been given a job yet is still starting up.
         let readiness = if process.job.is_none() { self.await_start(process) } else { Ok(()) };
         let start = Instant::now();
         let served = readiness.and_then(|()| {
@@ -195,7 +203,8 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Replaces the record of the current call.
+    /// Fails the current call with `outcome`. Anything that the worker has sent for the call is replaced by a failure
+    /// record with the text `detail`.
     fn fail(&mut self, outcome: Outcome, detail: &str) -> Result<(), Fault> {
         self.records.truncate(self.earlier.value_bytes);
         self.records.append(&record::failed(&outcome, detail))?;
@@ -204,7 +213,9 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Attaches the outputs of the only call. Returns `false` if it may have left some for the next call to find.
+    /// Collects the output files of a call and attaches them to the attempt. A job with output files has only one call
+    /// per batch. Returns `false` if files may remain in the worker's folder, where the next call would find them, so
+    /// that the worker must not be reused.
     fn collect(&mut self, process: &mut Process) -> Result<bool, Stop> {
         process.worker.workspace.find_changes()?;
         let workspace = &process.worker.workspace;
@@ -244,7 +255,8 @@ impl<'a> Batch<'a> {
         Ok(is_clean)
     }
 
-    /// Tells a job, once for each worker, that it writes files which are not outputs.
+    /// Adds the files that the calls have written, but that are not declared as outputs, to the result's list of
+    /// discarded files. Once a worker has reported such files for a job, it is not checked again for that job.
     fn report_discarded(&mut self, process: &mut Process) {
         let Some(before) = &process.files else { return };
         let after =
@@ -274,7 +286,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Sends the remaining calls to a worker, and receives the record of each.
+    /// Sends the batch's remaining calls to a worker, and receives the return value or exception of each.
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
         process.worker.workspace.track_changes()?;
         if process.job.is_none_or(|(job, _)| job != self.lease.job) {
@@ -352,7 +364,8 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Ends the batch of a worker that has passed the cutoff while it was sending a record.
+    /// Ends a batch early by telling the worker not to start its next call. This happens when the time for starting
+    /// calls ran out while the worker was sending a result, so that it has to ask for permission to continue.
     fn refuse_next(&mut self, process: &mut Process) -> Result<(), Interruption> {
         let deadline = Instant::now() + START_TIME_MAX;
         match process.header(deadline, &mut self.capture)? {
@@ -361,7 +374,8 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Serves the worker's reads until it has sent the record of the next call.
+    /// Receives the return value or exception of the worker's next call, and returns the call's outcome. Meanwhile, it
+    /// answers the worker's requests for data.
     fn receive_call(&mut self, process: &mut Process, cutoff: Cutoff) -> Result<Outcome, Interruption> {
         let previous_call_has_read = std::mem::take(&mut self.has_read);
         if !previous_call_has_read && self.earlier.count > 0 {
@@ -437,7 +451,8 @@ impl<'a> Batch<'a> {
         Ok(Outcome::default())
     }
 
-    /// Returns the outcome of a call that has ended its worker, and a description.
+    /// Returns the outcome of a call that did not return because its worker ended or misbehaved, and a description for
+    /// the user. Returns an error instead if the shard was stopped or the interpreter never started.
     fn explain(&self, interruption: Interruption, process: &Process, usage: Usage) -> Result<(Outcome, String), Stop> {
         let not_started = |why: &str| {
             let stderr = self.capture.logs.of(Stream::Stderr);
@@ -485,7 +500,8 @@ impl<'a> Batch<'a> {
         Ok((outcome, detail))
     }
 
-    /// Returns the result of a complete batch, which has no value yet, and its records.
+    /// Finishes the batch. Returns the task's result without its value, the pickled values and exceptions of all calls,
+    /// and the checksums of those values.
     pub fn finish(self) -> Result<(TaskResult, Contents, CallSums), Fault> {
         let result = TaskResult {
             outcome: self.outcome,

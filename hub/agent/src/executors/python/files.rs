@@ -1,7 +1,7 @@
 //! Copies the output files of calls.
 //!
-//! Unlike a command, a worker is still alive when its files are collected. So they are copied, and it is the worker that
-//! deletes them, within its sandbox.
+//! Unlike a command, a Python worker is still running when its output files are collected, and could change them. The
+//! agent therefore uploads copies. The worker itself deletes the originals later, within its sandbox.
 
 use crate::attempt::{AgentHost, Contents, KeptFolder, OutputFile};
 use crate::executors::command::outputs::{self, Found};
@@ -22,7 +22,8 @@ impl KeptFolder for TempDir {
     }
 }
 
-/// Copies outputs into `scratch`. Returns the call's outcome instead if one has gone or shrunk since it was found.
+/// Copies a call's output files into `scratch`. If a file has disappeared or shrunk since it was found, the inner error
+/// is the outcome with which the call fails.
 ///
 /// # Errors
 /// Fails if the shard is cancelled or the agent's disk fails.

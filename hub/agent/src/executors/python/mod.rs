@@ -30,11 +30,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use warm::{Warm, WorkerKey};
 
-/// Maximum number of cached specs. An agent rarely works on more jobs at once.
+/// The most specs of Python jobs that the agent keeps in memory. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
 const HASH_SEED: &str = "PYTHONHASHSEED";
 
-/// Runs the Python calls of one agent. An agent whose owner allows commands registers it by itself.
+/// The executor that runs Python function calls on an agent. The agent registers it automatically if its owner allows
+/// commands.
 #[derive(Debug)]
 pub struct Calls {
     warm: Warm,
@@ -65,7 +66,7 @@ impl Calls {
         Ok(spec)
     }
 
-    /// Starts a process, without waiting until it is ready.
+    /// Starts a new Python worker process for `key` in a sandbox. It does not wait until the interpreter is ready.
     fn start(
         &self,
         key: &WorkerKey,
@@ -121,14 +122,17 @@ impl Calls {
             &provided,
             &workspace,
         );
-        // Like forked workers, all of them give a string the same hash, and so a set the same order.
+        // Fix the hash seed unless the job has set it. All workers then hash strings alike and iterate over sets in the
+        // same order, as the forked workers of a local process pool do.
         if program.environment.iter().all(|(name, _)| name != HASH_SEED) {
             program.environment.push((HASH_SEED.into(), "0".into()));
         }
         Ok(Process::new(Worker::start(workspace, program, capture)?, interpreter, provided.home_cache))
     }
 
-    /// Returns a warm process to which the job's new data files have been added. If that fails, a new one has to do.
+    /// Finds an idle worker process that could run this job except that it lacks some of the job's data files, and adds
+    /// those files to its folder. Returns `None` if there is no such process or adding fails, in which case the caller
+    /// starts a new one.
     fn extend_warm(&self, key: &WorkerKey, lease: LeaseId, host: &mut dyn AgentHost) -> Option<Process> {
         let files = Files::of(&key.spec, lease, host.blobs()).ok()?;
         let mut process = self.warm.take_extensible(key, lease.job, files.inputs())?;
@@ -136,7 +140,8 @@ impl Calls {
     }
 }
 
-/// The files that all calls of a spec have.
+/// The input files that all calls of a Python job share, such as its local modules, and the folders in which the calls
+/// may write.
 struct Files {
     entries: Vec<InputFile>,
     writable_folders: BTreeSet<String>,
@@ -172,7 +177,7 @@ impl Executor for Calls {
         python::Python.version()
     }
 
-    /// Downloads the pickled item of the task's first call, if the items are in a blob.
+    /// Downloads the pickled arguments of the task's first call, if the job's arguments are stored in a blob.
     fn prefetch(&self, payload: &[u8], _: u32, blobs: &ShardBlobs) -> Result<(), Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, blobs)?;

@@ -1,10 +1,13 @@
 //! A Python process that runs `worker.py`, and the messages that the agent exchanges with it.
 //!
-//! The agent sends a length (`i64`, little-endian; -1 for nothing) and that many bytes. It starts a batch with a request as
-//! JSON and then the pickles of the items, if they are small. Otherwise it only answers questions. The worker sends a [`Tag`], a
-//! length (`u64`) and that many bytes, which for the end of a call is its record. It goes on to the next call without waiting.
+//! The agent sends a length (`i64`, little-endian; -1 for nothing) and that many bytes. It starts a batch by sending a
+//! request as JSON, followed by the calls' pickled arguments if they are small. Apart from that, it only answers the
+//! worker's requests.
 //!
-//! The function can write to the socket too, so nothing that arrives is trusted.
+//! The worker sends a [`Tag`], a length (`u64`) and that many bytes. At the end of a call, those bytes are the call's
+//! *record*: its pickled return value or exception. The worker then goes on to the next call without waiting.
+//!
+//! The user's function can write to the socket too, so the agent trusts nothing that it receives.
 
 use super::interpreters::Interpreter;
 use super::request::Cutoff;
@@ -17,7 +20,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The first line keeps the job's modules, which are in the working directory, from shadowing the script's imports.
+/// The Python source code of the worker. The line that is prepended removes the working directory from `sys.path`, so
+/// that the job's own modules cannot shadow the worker's imports.
 const SCRIPT: &str = concat!("import sys; sys.path[:] = filter(None, sys.path)\n", include_str!("worker.py"));
 const BUFFER_BYTES: usize = 128 << 10;
 /// About the time that a worker takes for a call that does nothing.
@@ -26,32 +30,38 @@ const CALL_TIME_MIN: Duration = Duration::from_micros(5);
 /// pause, and during a longer one the replies could fill the socket's buffer.
 const PAUSE: Range<Duration> = Duration::from_micros(50)..Duration::from_millis(1);
 
-/// The kind of a message from the worker. The first two are also the statuses of records.
+/// The kind of a message from a Python worker to the agent. `Returned` and `Raised` end a call, and carry its pickled
+/// return value or exception.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tag {
     Returned,
     Raised,
-    /// Precedes a record: the fields of a return value, or the summary of an exception.
+    /// Sent before a call's pickled result. It carries the JSON fields of the return value, which are shown in the
+    /// table of tasks, or a one-line summary of the exception.
     Note,
-    /// `[name, offset, length]` as JSON. The name is `function`, `items`, the digest of an object or the ID of an
-    /// argument job. The reply has at most 1 MiB.
+    /// The worker asks for a byte range of its job's data, as the JSON array `[name, offset, length]`. The name is
+    /// `function`, `items` (the calls' arguments), the digest of an uploaded object, or the ID of a job whose result is
+    /// an argument. The agent replies with at most 1 MiB.
     Read,
     /// The interpreter has started.
     Ready,
-    /// Precedes the record of a call after which the worker leaves the rest of the batch.
+    /// Sent before a call's result, to announce that the worker will not start the remaining calls of the batch.
     Last,
-    /// Precedes the record of an exception that may be due to what earlier calls have left behind.
+    /// Sent before a call's exception, to say that it may have been caused by memory or files that earlier calls left
+    /// in the worker.
     Leftovers,
-    /// Asks whether the next call may start although the [`Cutoff`] has passed. An empty reply permits it, and a length
-    /// of -1 ends the batch.
+    /// The worker asks whether it may start the next call although the batch has used up its time (the [`Cutoff`] has
+    /// passed). An empty reply permits it, and a length of -1 ends the batch.
     Late,
-    /// `[digest, size, digests]` as JSON: an object to map, and those that are still mapped. The reply is the path of
-    /// a read-only file, or nothing if the worker has to read the object instead.
+    /// The worker asks to memory-map an uploaded object. The message is the JSON array `[digest, size, digests]`, where
+    /// `digests` lists the objects that are still mapped. The reply is the path of a read-only file, or nothing if the
+    /// worker has to read the object instead.
     Map,
     Unknown,
 }
 
-/// A worker. Dropping it blocks until it has exited: normally if it is idle, and by force if it is in a call.
+/// A Python worker process. Dropping it blocks until the process has exited. An idle worker is first asked to exit, and
+/// one that is in a call is killed.
 #[derive(Debug)]
 pub struct Process {
     /// The running program. Declared first, so that it is dropped before the interpreter's environment is released.
@@ -64,7 +74,8 @@ pub struct Process {
     pub calls: u32,
     /// The outputs of the worker's last call, which it deletes before the next call.
     pub collected: Vec<String>,
-    /// The worker's files when the job began. `None` once the job has been told that undeclared files are discarded.
+    /// The files that were in the worker's folder when it began its current job, for detecting files that the job's
+    /// calls write without declaring them as outputs. `None` once such files have been reported for that job.
     pub files: Option<crate::runner::Written>,
     /// Whether the worker has finished a batch, and is waiting for the next.
     pub is_idle: bool,
@@ -97,13 +108,14 @@ impl Process {
         }
     }
 
-    /// Returns whether an idle process can take another batch.
+    /// Checks that an idle worker is still usable, and returns whether it can take another batch of calls.
     pub fn wake(&mut self) -> bool {
         let has_lost_cache = self.home_cache.as_deref().is_some_and(Installed::is_discarded);
         !has_lost_cache && self.unread.is_empty() && self.worker.wake()
     }
 
-    /// Returns whether the last scan found that another job's calls have changed the worker's writable copy.
+    /// Returns whether the worker last ran a job other than `job`, and that job changed the worker's writable copy of
+    /// the client's folder. The answer is based on the latest scan of that copy.
     pub fn has_foreign_changes(&self, job: JobId) -> bool {
         let Some(workdir) = self.worker.workspace.workdir() else { return false };
         self.job.is_some_and(|(last, _)| last != job) && !workdir.is_pristine()
@@ -137,7 +149,8 @@ impl Process {
         self.worker.send(&bytes, deadline, observer)
     }
 
-    /// Lets replies accumulate, for no longer than the worker needs for its remaining calls anyway.
+    /// Sleeps briefly, so that the results of several short calls can then be read at once. The pause is no longer than
+    /// the worker needs for its `remaining_calls` anyway.
     ///
     /// Waking this thread for each reply would cost both sides more than a short call does.
     pub fn coalesce_replies(&self, remaining_calls: u32) {
@@ -147,7 +160,8 @@ impl Process {
         }
     }
 
-    /// Waits for a message or the cutoff. Returns whether there was nothing to read at some time after the cutoff.
+    /// Waits until the worker sends something or the batch's `cutoff` time passes. Returns `true` if the cutoff has
+    /// passed with nothing to read. The worker then cannot start another call without asking the agent.
     pub fn is_silent_until(
         &mut self,
         cutoff: Cutoff,
@@ -201,7 +215,8 @@ impl Process {
         Ok(())
     }
 
-    /// Returns the next bytes: at least one, and at most `bytes_max`.
+    /// Returns the next bytes that the worker has sent: at least one, and at most `bytes_max`. Waits if there are none
+    /// yet.
     pub fn part(&mut self, bytes_max: u64, deadline: Instant, observer: &mut dyn Observer) -> Result<&[u8], Halt> {
         if self.unread.is_empty() {
             self.unread = 0..self.worker.receive(&mut self.buffer, deadline, observer)?;

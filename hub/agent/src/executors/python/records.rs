@@ -1,4 +1,5 @@
-//! Collects the records of a task's calls, which may be larger than memory.
+//! Collects the pickled return values and exceptions (the *records*) of a batch of Python calls. Together, they may be
+//! too large for memory.
 
 use crate::attempt::Contents;
 use crate::machine::disk;
@@ -9,7 +10,8 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Records beyond this size go to an unnamed file.
+/// The most bytes of Python calls' results that are buffered in memory. Beyond that, they are written to a temporary
+/// file.
 pub const MEMORY_BYTES_MAX: usize = 1 << 20;
 
 /// Collects the results of a batch of Python calls, in memory at first and in a file once they are large.
@@ -19,7 +21,8 @@ pub struct Records<'a> {
     /// The file with the first `spilled` bytes of the records. `memory` has the rest.
     file: Option<File>,
     spilled: u64,
-    /// The hash of the spilled bytes, or `None` once some of them have been discarded.
+    /// The running hash of the bytes that have been written to the file. `None` if the file has since been truncated,
+    /// which makes the hash invalid.
     hasher: Option<blake3::Hasher>,
     memory: Vec<u8>,
 }

@@ -1,7 +1,7 @@
-//! The idle Python processes of an agent.
+//! Keeps an agent's Python worker processes alive between batches of calls, so that later calls start quickly.
 //!
-//! Invariant: their reservations of memory, disk space and GPUs fit into what running shards have not reserved. The hub
-//! knows nothing of them, so a shard evicts as many as it has to before it starts.
+//! Invariant: the memory, disk space and GPUs of all idle workers fit into what running shards have not reserved. The
+//! hub does not know about idle workers, so before a shard starts, the agent ends as many of them as necessary.
 
 use super::process::Process;
 use crate::attempt::Placement;
@@ -19,19 +19,23 @@ use std::time::{Duration, Instant};
 
 /// How long an idle process is kept: long enough to edit a cell of a notebook and run it again.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
-/// The CPU time that an idle process may use between two sweeps. It has no CPU reserved, and nobody pays for it.
-/// The processes of [`WARM_CLIENTS_MAX`] clients can together use a tenth of the agent's CPUs.
+/// The CPU time that an idle Python worker may use between two checks, which are a second apart. A worker that uses
+/// more is ended, because it has no CPU reserved and nobody pays for it. The value lets the idle workers of
+/// [`WARM_CLIENTS_MAX`] clients together use a tenth of the agent's CPUs.
 const IDLE_CPU_TIME_MAX: Duration = Duration::from_millis(100 / WARM_CLIENTS_MAX as u64);
-/// Thread pools spin for a moment after their last work, so the limit applies only after this time.
+/// How long a Python worker may be idle before the limit on its CPU use applies. Thread pools keep spinning for a
+/// moment after their last work.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const MEASURE_DEADLINE: Duration = Duration::from_secs(5);
-/// A process is replaced after this many calls, because the C library never frees the values of `FORGE_SEED`.
+/// A Python worker is replaced after this many calls, to limit a memory leak: each call sets the environment variable
+/// `FORGE_SEED`, and the C library never frees the old values.
 const CALLS_MAX: u32 = 200_000;
-/// How many clients can each have an idle process for every CPU. Clients that share an agent take turns on its CPUs, so
-/// with only one process for each CPU, they would keep replacing each other's.
+/// The number of clients for which the agent keeps a full set of idle Python workers, one per CPU. Clients that share
+/// an agent take turns on its CPUs. With only one set in total, they would keep replacing each other's workers.
 const WARM_CLIENTS_MAX: usize = 4;
 
-/// What a process was started for.
+/// The settings with which a Python worker process was started. An idle worker is reused only for calls with matching
+/// settings.
 #[derive(Clone, Debug)]
 pub struct WorkerKey {
     pub placement: Placement,
@@ -40,15 +44,18 @@ pub struct WorkerKey {
     pub gpus: Assigned,
     pub volumes: Vec<Volume>,
     pub spec: Arc<Spec>,
-    /// Whether the process has the variables and the empty cache of verified tasks.
+    /// Whether the worker was set up for verified tasks, whose results must be reproducible: with fixed environment
+    /// variables, and without the submitter's `~/.cache`.
     pub is_verified: bool,
 }
 
 impl WorkerKey {
-    /// Identifies the environments that may serve this worker although they have further packages.
+    /// Returns an identifier of the client's virtual environment. A cached environment with the same identifier may be
+    /// used for this worker even if it has more packages than the job asks for. `None` means that the packages must
+    /// match exactly.
     ///
-    /// Any package can run code when Python starts, and a colleague can copy `client.venv`, so it counts only together
-    /// with the API key.
+    /// The identifier includes the submitter's API key. Any package can run code when Python starts, and another member
+    /// of the project could copy the value of `client.venv` in order to plant one.
     pub fn shared_venv(&self) -> Option<Digest> {
         if self.is_verified {
             return None;
@@ -63,12 +70,14 @@ impl WorkerKey {
             && self.spec.worker_group.as_ref() == Some(&group.name)
     }
 
-    /// Whether both keys are for the same script or executor.
+    /// Whether both workers belong to the same client: they have the same submitter and the same worker group, which
+    /// identifies a script or an executor.
     fn has_same_client(&self, other: &WorkerKey) -> bool {
         self.submitter == other.submitter && self.spec.worker_group == other.spec.worker_group
     }
 
-    /// Whether a process that was started for one of these can serve the other, once it has its files.
+    /// Whether a worker process that was started with one of these two sets of settings can run calls that need the
+    /// other. The job's input files are not compared here.
     fn matches(&self, other: &WorkerKey) -> bool {
         let owner = |key: &WorkerKey| (key.placement.incarnation, key.placement.project, key.submitter, key.reserved);
         let in_place = |spec: &Spec| spec.options.in_place.clone().map(|it| (it.folder, it.umask, it.python));
@@ -88,7 +97,7 @@ impl WorkerKey {
     }
 }
 
-/// The processes that wait for another batch.
+/// The pool of idle Python worker processes that are waiting for another batch of calls.
 #[derive(Debug)]
 pub struct Warm {
     idle: Arc<Idle<(WorkerKey, Process)>>,
@@ -105,14 +114,16 @@ impl Warm {
         Warm { idle, cpus }
     }
 
-    /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
+    /// Removes and returns a live, idle worker that matches `key`. It prefers one that has already loaded the function
+    /// of `job`.
     pub fn take(&self, key: &WorkerKey, job: (JobId, Digest)) -> Option<Process> {
         let (id, _) = job;
         self.take_if(key, id, |_, process| process.job == Some(job))
             .or_else(|| self.take_if(key, id, |idle_key, _| idle_key.spec.modules == key.spec.modules))
     }
 
-    /// Like [`Warm::take`], for a process that lacks only some data files among these `inputs`.
+    /// Like [`Warm::take`], but returns a worker that lacks some data files among `inputs`, provided that they can be
+    /// added to its folder.
     pub fn take_extensible(&self, key: &WorkerKey, job: JobId, inputs: SharedInputs<'_>) -> Option<Process> {
         self.take_if(key, job, |_, process| process.worker.workspace.additions_for(inputs).is_some())
     }
@@ -142,7 +153,8 @@ impl Warm {
         }
     }
 
-    /// Keeps a process that has finished its batch. If its client then has more than one for each CPU, the oldest ends.
+    /// Keeps a worker that has finished its batch for reuse, unless it has reached its limit of calls. If its client
+    /// then has more idle workers than the agent has CPUs, the oldest are ended.
     pub fn put(&self, key: WorkerKey, process: Process) {
         if process.calls >= key.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
             return;
@@ -183,7 +195,8 @@ impl Warm {
     }
 }
 
-/// Asks a process to exit unless it `stays`, and returns `stays`. Asking before the drop lets many exit in parallel.
+/// Asks a worker to exit unless `stays` is set, and returns `stays`. Dropping a worker waits for its exit, so asking
+/// all of them first lets them exit in parallel.
 fn retire_unless(stays: bool, process: &mut Process) -> bool {
     if !stays {
         process.retire();

@@ -22,29 +22,33 @@ use std::{fs, io};
 /// The devices that every task may read and write.
 const DEVICES: [&str; 5] = ["/dev/full", "/dev/null", "/dev/random", "/dev/urandom", "/dev/zero"];
 const SHARED_MEMORY: &str = "/dev/shm";
-/// What a task may read of `/proc` outside a PID namespace, where the rest would expose the user's other processes.
+/// The only files in `/proc` that a task may read if it has no PID namespace of its own. The rest of `/proc` would then
+/// expose the other processes of the agent's user.
 const PROC_FILES: [&str; 3] = ["/proc/cpuinfo", "/proc/meminfo", "/proc/stat"];
 /// The niceness of tasks, which is the default of `nice`. A task gets about 10% of a CPU that a normal process also
 /// wants.
 const NICENESS: i32 = 10;
-/// The niceness of builds, which gives them about a quarter of a task's CPU weight.
+/// The niceness with which software environments are built. It gives a build about a quarter of a task's CPU weight.
 const BUILD_NICENESS: i32 = 16;
 const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
 const OOM_SCORE_MAX: i32 = 1000;
 /// The newest Landlock version that the rules were written for. An older kernel enforces the part that it knows.
 const LANDLOCK: ABI = ABI::V6;
 
-/// Returns a path that still refers to this build after the executable has been replaced.
+/// Returns a path to the running executable that stays valid, and refers to the same version, even if the file is
+/// replaced by an upgrade.
 pub fn own_executable() -> io::Result<PathBuf> {
     Ok("/proc/self/exe".into())
 }
 
-/// Makes this process adopt orphaned descendants, and its next child the first process of a PID namespace.
+/// Prepares this process to supervise a sandbox. It will adopt orphaned descendants and, if the isolation level uses
+/// namespaces, its next child will be the first process of a new PID namespace.
 ///
 /// # Errors
 /// If the kernel refuses a step. The process must then run no task.
 pub fn prepare_supervisor(isolation: Isolation) -> io::Result<()> {
-    process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
+    process::set_child_subreaper(Some(process::getpid()))
+        .context("become a subreaper, which adopts the task's orphaned processes")?;
     if isolation.has_seccomp() {
         fs::metadata("/proc/thread-self/children").context("list child processes in /proc")?;
     }
@@ -76,9 +80,11 @@ fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
     Ok(thread::unshare(namespaces)?)
 }
 
-/// Confines this process and its future children, and moves it from the base of the scratch directory to [`WORK`].
+/// Restricts this process and its future children as `profile` says, with namespaces, Landlock, seccomp and dropped
+/// privileges. It also changes from the scratch directory to the task's working directory, [`WORK`].
 ///
-/// Paths are opened before the user changes, so the data directory may be anywhere and may be private.
+/// Paths are opened before the process switches to another user, so the agent's data directory may be anywhere, and
+/// need not be accessible to that user.
 ///
 /// # Errors
 /// If the kernel refuses a step. The process must then run no task.
@@ -92,7 +98,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     }
     if isolation.has_namespaces() {
         // A process group spans PID namespaces, so `kill(0, SIGSTOP)` would otherwise reach the supervisor.
-        process::setsid().context("start a session")?;
+        process::setsid().context("start a new process session for the sandbox")?;
     }
     lower_priority(profile);
     process::umask(Mode::from_raw_mode(0o022));
@@ -138,10 +144,12 @@ fn drop_privileges(is_root: bool) -> io::Result<()> {
     thread::set_capabilities(None, sets).context("drop capabilities")?;
     thread::set_no_new_privs(true).context("disable setuid programs")?;
     // Tasks have the same user, and could otherwise reach this process's memory and socket through `/proc`.
-    process::set_dumpable_behavior(DumpableBehavior::NotDumpable).context("protect the runner's memory")
+    process::set_dumpable_behavior(DumpableBehavior::NotDumpable)
+        .context("protect the memory of the sandbox's helper process from its tasks")
 }
 
-/// Returns the exceptions to the seccomp filter. `was_root` says whether the process has switched to `nobody`.
+/// Decides which normally denied system calls the seccomp filter allows for this sandbox. `was_root` says whether the
+/// process started as root and has switched to `nobody`.
 fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_group: bool) -> seccomp::Allowed {
     let isolation = profile.isolation;
     let is_container = isolation == Isolation::Container && profile.commands.is_some();
@@ -204,11 +212,14 @@ fn allows_setgid(profile: &Profile) -> bool {
 
 /// Makes this process adopt the task's orphans, and end with its supervisor.
 fn adopt_task() -> io::Result<()> {
-    process::set_child_subreaper(Some(process::getpid())).context("become a subreaper")?;
-    process::set_parent_process_death_signal(Some(Signal::KILL)).context("set the death signal")
+    process::set_child_subreaper(Some(process::getpid()))
+        .context("become a subreaper, which adopts the task's orphaned processes")?;
+    process::set_parent_process_death_signal(Some(Signal::KILL))
+        .context("set the signal that ends the sandbox when its parent process dies")
 }
 
-/// Whether the last task left nothing in the places that the agent cannot clean.
+/// Whether the last task left no files in the sandbox's private `/dev/shm`. The agent cannot clean that folder from
+/// outside, so the sandbox can be reused only if it is empty.
 pub fn is_clean(profile: &Profile) -> bool {
     let is_empty = |folder| fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none());
     !profile.isolation.has_namespaces() || is_empty(SHARED_MEMORY)
@@ -228,7 +239,8 @@ fn enter_private_network() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the standard devices and those that the profile grants, as far as they exist.
+/// Returns the device files that tasks may use: the standard ones such as `/dev/null`, and those that the profile
+/// grants. Devices that do not exist on this machine are left out.
 fn devices(profile: &Profile) -> impl Iterator<Item = &str> {
     let granted = profile.commands.iter().flat_map(|commands| &commands.devices);
     DEVICES.into_iter().chain(granted.map(String::as_str)).filter(|device| fs::metadata(device).is_ok())

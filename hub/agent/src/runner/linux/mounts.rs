@@ -29,10 +29,12 @@ const DEVICE_LINKS: [(&str, &str); 4] = [
     ("/dev/stderr", "/proc/self/fd/2"),
 ];
 
-/// Replaces the root of this mount namespace with a read-only one, and moves from the base of the scratch directory to
-/// [`MOUNTED_BASE`]. The root has the profile's paths and devices at their usual places, and a private `/proc`.
+/// Builds the sandbox's own read-only root directory, and makes it the root of this mount namespace. The new root has
+/// the profile's paths and devices at their usual places, and a private `/proc`. The current directory changes from the
+/// scratch directory to [`MOUNTED_BASE`].
 ///
-/// The directories above those paths are new, so a task reaches a program even in a home directory that is private.
+/// The parent directories of those paths are newly created, so a task can reach a program even if it lies in a home
+/// directory that other users cannot enter.
 ///
 /// # Errors
 /// If the kernel refuses a step. The process must then run no task.
@@ -78,7 +80,7 @@ pub fn enter_private_root(profile: &Profile) -> io::Result<()> {
     make_read_only(Path::new("/")).context("make the root read-only")
 }
 
-/// Mounts an empty, read-only file or directory over each of these paths of the new root.
+/// Hides each of these paths in the sandbox's new root, by mounting an empty, read-only file or directory over it.
 fn cover(paths: &[OsString]) -> io::Result<()> {
     let empty = inside(MOUNTED_BASE).join("empty");
     fs::write(&empty, "")?;
@@ -100,7 +102,8 @@ fn cover(paths: &[OsString]) -> io::Result<()> {
     fs::remove_file(empty)
 }
 
-/// Adds what users' programs expect of a system, and protects their inputs.
+/// Adds to the sandbox's new root what users' programs expect of a system: a home folder, `/tmp`, `/dev/shm` and some
+/// files in `/etc`. Also mounts the job's shared inputs read-only.
 fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io::Result<()> {
     let base = inside(MOUNTED_BASE);
     bind(HOME, &base.join(HOME)).context("mount the home directory")?;
@@ -148,7 +151,8 @@ fn add_client_paths(client: &ClientPaths) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds the entries of a folder of an image that the same folder of the new root does not have yet.
+/// Merges a container image into the sandbox's root: each entry of the image's `folder` is mounted in `into`, unless
+/// something of that name is already there. Folders that exist in both are merged recursively.
 ///
 /// Call this after all other mounts. It follows no symbolic link, because until the root directory has been switched,
 /// an image's absolute links point to this machine's files.
@@ -172,7 +176,8 @@ fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns where a path of the new root is until it becomes the root.
+/// Converts a path as tasks will see it to its current location, in the folder where the sandbox's new root is being
+/// built.
 fn inside(path: &str) -> PathBuf {
     Path::new(ROOT).join(path.trim_start_matches('/'))
 }

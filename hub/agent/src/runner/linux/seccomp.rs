@@ -1,4 +1,5 @@
-//! Denies the system calls with which a task could reach past its file restrictions or its limits.
+//! The seccomp filter, which denies the system calls with which a task could get around its file restrictions or its
+//! resource limits.
 
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule,
@@ -9,25 +10,30 @@ use std::collections::BTreeMap;
 const FCHMODAT2: i64 = 452;
 const SETXATTRAT: i64 = 463;
 
-/// What a runner's tasks may do that is otherwise denied.
+/// Exceptions to the seccomp filter: what the tasks in one sandbox may do, although it is denied by default.
 #[derive(Clone, Copy)]
 pub struct Allowed {
     pub permissions: Permissions,
-    /// Truncating a file by its path, which Landlock has controlled only since Linux 6.2.
+    /// Whether tasks may truncate a file by its path. Landlock restricts that only since Linux 6.2, so on earlier
+    /// kernels it would reach files outside the sandbox.
     pub truncate: bool,
-    /// Setting the setgid bit with `chmod`. A filter cannot tell a program from a folder, where the bit is harmless.
+    /// Whether tasks may set the setgid bit with `chmod`. The bit is dangerous on a program and harmless on a folder,
+    /// but a seccomp filter cannot tell the two apart.
     pub setgid: bool,
-    /// Binding to particular CPUs. Otherwise that reports success, but has no effect.
+    /// Whether tasks may bind themselves to particular CPUs. If not, `sched_setaffinity` reports success but has no
+    /// effect.
     pub pinning: bool,
     pub internet_sockets: bool,
     pub unix_sockets: bool,
-    /// Signalling the confined process and changing its scheduling, which the next task would inherit.
+    /// Whether tasks may signal the helper process that starts them, and change its scheduling. This is denied if that
+    /// process runs several tasks in turn, because the next task would inherit the changes.
     pub runner_control: bool,
-    /// `ptrace`, which a PID namespace has to limit to the task's own processes.
+    /// Whether tasks may use `ptrace`. This is safe only in a PID namespace, which limits it to the task's own
+    /// processes.
     pub tracing: bool,
 }
 
-/// What `chmod` does.
+/// How the sandbox treats a task's calls to `chmod`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Permissions {
     Allowed,
@@ -72,7 +78,7 @@ const PERMISSIONS: &[(i64, u8)] = &[
     (FCHMODAT2, 2),
 ];
 
-/// The calls that always create a file, each with the position of its mode.
+/// The system calls that always create a file, each with the index of its mode argument.
 const CREATING: &[(i64, u8)] = &[
     #[cfg(target_arch = "x86_64")]
     (libc::SYS_creat, 1),
@@ -81,28 +87,31 @@ const CREATING: &[(i64, u8)] = &[
     (libc::SYS_mknodat, 2),
 ];
 
-/// The calls that may create a file, each with the position of its mode, which follows its flags.
+/// The system calls that create a file if their flags say so, each with the index of its mode argument. The flags are
+/// the argument before the mode.
 const OPENING: &[(i64, u8)] = &[
     #[cfg(target_arch = "x86_64")]
     (libc::SYS_open, 2),
     (libc::SYS_openat, 3),
 ];
 
-/// The modes with which a program runs as its owner, and as its group.
+/// The file mode bits that make a program run as the file's owner (`SETUID`), or as the file's group (`SETGID`).
 const SETUID: u32 = libc::S_ISUID;
 const SETGID: u32 = libc::S_ISGID | libc::S_IXGRP;
 
-/// Access control lists are permissions too, and `fallocate` takes disk space faster than it is measured. Programs
-/// expect some file systems to lack both.
+/// System calls that fail with `EOPNOTSUPP`, which programs tolerate because some file systems do not support them.
+/// Extended attributes could change a file's permissions through an access control list, and `fallocate` could fill the
+/// disk before a task's usage is next measured.
 const UNSUPPORTED: &[i64] =
     &[libc::SYS_setxattr, libc::SYS_lsetxattr, libc::SYS_fsetxattr, SETXATTRAT, libc::SYS_fallocate];
 
-/// The arguments of `clone3` and `openat2` are out of a filter's reach, and the supervisor would miss the memory that
-/// the others hold. Programs expect some kernels to lack these.
+/// System calls that fail with `ENOSYS`, which programs tolerate because older kernels lack them. A seccomp filter
+/// cannot inspect the arguments of `clone3` and `openat2`. The others let a task hold memory that the sandbox cannot
+/// measure.
 const MISSING: &[i64] =
     &[libc::SYS_clone3, libc::SYS_openat2, libc::SYS_memfd_create, libc::SYS_memfd_secret, libc::SYS_vmsplice];
 
-/// The calls whose first argument is the process that they affect.
+/// The system calls that signal a process or change its scheduling, and that take its ID as their first argument.
 const CONTROL: [i64; 9] = [
     libc::SYS_kill,
     libc::SYS_tkill,
@@ -192,7 +201,8 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     deny(always(MISSING), libc::ENOSYS)
 }
 
-/// Matches the calls that would create a setuid or setgid file, which lets anyone act as the task's user or group.
+/// Returns the seccomp rules that match system calls which would create a setuid or setgid file. Such a file would let
+/// anyone act as the task's user or group.
 fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, seccompiler::Error> {
     let has_bits = |argument: u8, bits: u32| {
         SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(bits.into()), bits.into())

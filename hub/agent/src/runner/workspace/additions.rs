@@ -1,4 +1,5 @@
-//! Adds new data files to the workspace of a running worker, so that saving a result does not cost it its state.
+//! Adds new data files to the workspace of a running Python worker. Otherwise, each file that the user saves into an
+//! input folder would need a new worker, which would lose what the running one has in memory.
 
 use super::{SharedInputs, Workspace, parents, staged_bytes};
 use crate::blobs::BlobHost;
@@ -11,23 +12,29 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// A workspace with more inputs takes no additions, because each worker needs a link to every file.
+/// Maximum number of inputs in a workspace to which files can be added later. Such a workspace needs its own hard link
+/// to every input file, which takes too long for more.
 pub(super) const FILES_MAX: usize = 12_000;
-/// Additions take at most a worker's disk space divided by this number.
+/// The files that are added to a running worker may take at most its disk limit divided by this number.
 const DISK_DIVISOR: u64 = 8;
-/// A new module could change what a worker's earlier imports would have found.
+/// The file name endings of Python modules. Such files are never added to a running worker, because a new module could
+/// change what the worker's earlier imports would have found.
 const MODULE_ENDINGS: [&str; 3] = [".py", ".pyc", ".so"];
 
 impl Workspace {
-    /// Returns a private folder with links to the files of a shared `copy`, if this workspace takes additions. It stops
-    /// taking them if the file system has no hard links.
+    /// Creates a private folder with hard links to the files in `copy`, an input folder that several workspaces share,
+    /// so that files can be added for this workspace alone.
+    ///
+    /// Returns `None` if this workspace does not accept added inputs. If the links cannot be created, the workspace
+    /// stops accepting them.
     pub(super) fn own_view(&mut self, copy: &Path, number: usize) -> Option<PathBuf> {
         let view = self.path.join(format!("view-{number}"));
         self.extensible_inputs.take_if(|_| link_tree(copy, &view).is_err());
         self.extensible_inputs.is_some().then_some(view)
     }
 
-    /// Returns what has to be added for the workspace to have these inputs, or `None` if that would not suffice.
+    /// Returns the files that have to be added to the workspace so that its shared inputs equal `inputs`. Returns
+    /// `None` if adding files is not enough or not allowed, in which case a new workspace is needed.
     pub fn additions_for(&self, inputs: SharedInputs<'_>) -> Option<Vec<InputFile>> {
         let is_changed = self.workdir.as_ref().is_some_and(|workdir| !workdir.is_pristine());
         let needs_unsealing = inputs.writable_folders.iter().any(|folder| self.sealed_inputs.contains_key(folder));
@@ -36,7 +43,7 @@ impl Workspace {
         }
         let old = self.extensible_inputs.as_ref()?;
         let added = new_data_files(old, inputs.files)?;
-        // Unlike the first inputs, these may count as the worker's own use of the disk.
+        // Unlike the initial inputs, added files may count towards the worker's disk usage.
         let bytes = self.own_input_bytes + added.iter().map(staged_bytes).sum::<u64>();
         let fits = self.profile.limits.disk_bytes.is_none_or(|limit| bytes <= limit / DISK_DIVISOR);
 
@@ -48,7 +55,8 @@ impl Workspace {
         (fits && !meets_leftovers).then_some(added)
     }
 
-    /// Returns whether no call has changed, moved or deleted an added file.
+    /// Returns whether the files that were added to the running worker are intact: no Python call has changed, moved or
+    /// deleted any of them.
     pub fn has_intact_additions(&self) -> bool {
         self.added_files.iter().all(|path| self.identify(path).as_ref() == self.sealed_inputs.get(path))
     }
@@ -59,7 +67,8 @@ impl Workspace {
         Some(identity)
     }
 
-    /// Adds [what is missing](Workspace::additions_for) of these inputs, and returns whether it has them now.
+    /// Adds [the missing files](Workspace::additions_for) of `inputs` to the workspace. Returns `false`, without
+    /// changing anything, if adding files cannot make the workspace's inputs equal `inputs`.
     ///
     /// # Errors
     /// Fails if an input cannot be downloaded or written.
@@ -89,7 +98,8 @@ impl Workspace {
     }
 }
 
-/// Returns the entries that only `new` has, unless one is a module, or an `old` one has changed or gone. Both are sorted.
+/// Returns the entries that are in `new` but not in `old`. Returns `None` if one of them is a Python module, or if an
+/// entry of `old` has changed or is missing from `new`. Both lists must be sorted by path.
 fn new_data_files(old: &[InputFile], new: &[InputFile]) -> Option<Vec<InputFile>> {
     let position = |files: &[InputFile], file: &InputFile| files.binary_search_by_key(&file.path(), InputFile::path);
     let filled_folders = BTreeSet::from_iter(new.iter().flat_map(|file| parents(file.path())));
@@ -102,7 +112,8 @@ fn new_data_files(old: &[InputFile], new: &[InputFile]) -> Option<Vec<InputFile>
     (!has_module && old.iter().all(is_kept)).then_some(added)
 }
 
-/// Returns an input without the place where it is stored, which changes whenever a neighbour is added.
+/// Returns a copy of an input without its location in a blob, for comparing two versions of the input. Small files
+/// share a blob, so the location of an unchanged file changes whenever a file is added next to it.
 fn version(file: &InputFile) -> InputFile {
     let mut version = file.clone();
     if let EntryKind::File { stored, .. } = &mut version.entry.kind {

@@ -15,7 +15,8 @@ use std::path::Path;
 const CACHE: &str = ".cache";
 
 impl Workspace {
-    /// Returns those of the client's paths that the sandbox can have.
+    /// Selects which absolute paths from the submitter's machine, such as their home folder, can also exist in the
+    /// sandbox, and creates the folders that this needs. Without namespaces, none can.
     pub(super) fn prepare_client_paths(
         &self,
         wanted: &ClientPaths,
@@ -37,9 +38,11 @@ impl Workspace {
         Ok(client)
     }
 
-    /// Creates `~/.cache`: a link to the lasting cache if there is one, and otherwise an empty folder.
+    /// Creates the tasks' `~/.cache`: a link to the cache folder that the agent keeps between tasks if there is one,
+    /// and otherwise an empty folder.
     ///
-    /// Call this once the runner has created its mount points, none of which may lie in what tasks have written.
+    /// Call this only after the runner has created its mount points, so that none of them ends up inside the cache,
+    /// whose contents earlier tasks control.
     pub(super) fn create_cache_folder(&mut self) -> io::Result<()> {
         let home = self.create_parents(&format!("{HOME}/"))?;
         let Some(path) = self.profile.cache_path() else {
@@ -51,7 +54,8 @@ impl Workspace {
         Ok(())
     }
 
-    /// Returns those of the client's paths that the sandbox has.
+    /// Returns the absolute paths from the submitter's machine, such as their home folder, that also exist in the
+    /// sandbox.
     pub fn client_paths(&self) -> &ClientPaths {
         &self.profile.commands.as_ref().expect("a workspace runs commands").client
     }
@@ -71,7 +75,8 @@ impl Workspace {
         }
     }
 
-    /// Returns the path in the working directory that an absolute path of a task stands for.
+    /// Converts an absolute path, as a task sees it, into a path relative to the working directory. Returns `None` if
+    /// it lies outside the working directory.
     pub fn locate(&self, absolute: &str) -> Option<String> {
         let [work, ..] = self.directories();
         let aliases = self.client_paths().folders.iter().map(|folder| (folder.path.as_str(), folder.input.as_str()));

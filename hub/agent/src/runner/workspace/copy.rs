@@ -1,4 +1,5 @@
-//! Stages and restores the inputs of a workspace that has a [`Workdir`]. In any other, these methods do nothing.
+//! Stages and restores the inputs of a workspace whose tasks run in a writable copy of the job's files, which a
+//! [`Workdir`] tracks. In any other workspace, these methods do nothing.
 
 use super::{Workspace, staged_bytes};
 use crate::blobs::BlobHost;
@@ -16,7 +17,8 @@ impl Workspace {
         self.workdir.as_ref()
     }
 
-    /// Stages those of the shared `files` that the copy lacks: at first all, and later those that a task has changed.
+    /// Creates the shared `files` that are missing from the tasks' writable copy. The first call creates all of them,
+    /// and later calls restore the files that a task has changed or deleted.
     ///
     /// # Errors
     /// Fails if an input cannot be downloaded or written.
@@ -34,13 +36,15 @@ impl Workspace {
         Ok(())
     }
 
-    /// See [`Workdir::record`].
+    /// Records that the agent has created `path`, so that it does not count as a task's change. See
+    /// [`Workdir::record`].
     pub(super) fn record(&mut self, path: &str) -> Result<(), Stop> {
         let Some(workdir) = &mut self.workdir else { return Ok(()) };
         workdir.record(self.work.as_fd(), path).map_err(unwritable)
     }
 
-    /// Makes whatever happens from now on count as the next task's changes.
+    /// Starts tracking changes to the writable copy of the job's files: whatever is written after this call counts as
+    /// the next task's changes.
     ///
     /// # Errors
     /// Fails if the scratch directory cannot be written.
@@ -49,7 +53,9 @@ impl Workspace {
         workdir.await_tick(self.base.as_fd()).map_err(unwritable)
     }
 
-    /// Makes the changes with which a command starts: its file for stdout is new, and its checkpoint is restored.
+    /// Prepares the writable copy of the job's files for a command. Removes any existing file at the path to which its
+    /// stdout goes and, if it resumes from a checkpoint, repeats the deletions and restores the files of that
+    /// checkpoint.
     ///
     /// # Errors
     /// Fails if a file cannot be downloaded or written.

@@ -35,10 +35,12 @@ impl Workspace {
         self.path.join(FOLDER).to_string_lossy().into_owned()
     }
 
-    /// Downloads a blob, links it in place of those that are no longer `in_use`, and returns its path as tasks see it.
+    /// Downloads a blob, creates a hard link to it that tasks can memory-map, and returns the link's path as tasks see
+    /// it. Links to blobs that are not in `in_use` are removed first.
     ///
-    /// Returns `None` if a link would be unsafe, or the file system cannot create one. Links outlast an eviction from
-    /// the cache, so it also does if together they would exceed `bytes_max`.
+    /// Returns `None` if a link would let a task change the blob cache, if the file system cannot create one, or if the
+    /// linked blobs together would exceed `bytes_max`. That limit exists because a linked blob takes disk space even
+    /// after the cache has evicted it.
     ///
     /// # Errors
     /// Fails if the blob cannot be downloaded, or a link cannot be removed.
@@ -69,7 +71,8 @@ impl Workspace {
     }
 }
 
-/// Returns whether a task either cannot make a link writable, or could open the cache's own file anyway.
+/// Returns whether a task may be given a hard link into the blob cache at this isolation level. That is safe if the
+/// task cannot make the link writable, or could open the cached file directly anyway.
 fn is_safe_to_link(isolation: Isolation) -> bool {
     is_root() || isolation.has_namespaces() || denies_chmod(isolation) || !isolation.confines_files()
 }

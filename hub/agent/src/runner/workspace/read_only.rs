@@ -1,5 +1,5 @@
 //! The read-only inputs of a workspace. They are mounts of the agent's [`SharedCopies`] or, without namespaces, hard
-//! links to them. Only where a task could change them does each workspace have its own.
+//! links to those copies. A workspace gets its own copies only if the sandbox cannot stop a task from changing them.
 
 use super::{SharedInputs, Workspace, is_root, parents, protects_inputs};
 use crate::blobs::BlobHost;
@@ -100,8 +100,11 @@ impl Workspace {
         }
     }
 
-    /// Returns the mode of read-only folders. A task's copies and archives inherit it, so it lacks the write bit only
-    /// where nothing else, such as another owner, protects the inputs for the next task.
+    /// Returns the permission bits for read-only input folders.
+    ///
+    /// The write bit is removed only if nothing else, such as a read-only mount or a different owner, protects the
+    /// inputs. Otherwise it is kept, because any copy or archive that a task makes of an input would inherit the
+    /// missing bit.
     pub(super) fn sealed_mode(&self) -> Mode {
         let isolation = self.profile.isolation;
         let keeps_write_bit = is_root() || isolation.has_namespaces() || isolation == Isolation::Container;

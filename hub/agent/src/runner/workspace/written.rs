@@ -1,4 +1,5 @@
-//! Finds the files that tasks have written, so that those which are not kept can be named.
+//! Finds the files that tasks have written, so that the user can be told about files that are not outputs and are
+//! therefore discarded.
 
 use super::{Workspace, parents};
 use crate::runner::message::HOME;
@@ -13,12 +14,15 @@ use std::os::fd::{AsFd, BorrowedFd};
 /// A search ends once it has found this many files and folders.
 const ENTRIES_MAX: usize = 10_000;
 
-/// The versions of files, by name. A folder that was not searched has a final slash, and no version.
+/// The files that tasks have written, by path, each with the version that was found, if known. A folder that was not
+/// searched is listed with a final slash and `None`.
 pub type Written = BTreeMap<String, Option<Identity>>;
 
 impl Workspace {
-    /// Returns the regular files that tasks have created or changed, other than scratch files, those that are
-    /// `declared` and those that a working directory returns. Errors never fail a task.
+    /// Returns the regular files that tasks have created or changed, but that are not returned to the user.
+    ///
+    /// It leaves out temporary files, the outputs for which `is_declared` is true, and changes in a writable working
+    /// directory, which are returned anyway. I/O errors are ignored, so that this search never fails a task.
     pub fn written_files(&self, is_declared: impl Fn(&str) -> bool) -> Written {
         let mut written = Written::new();
         if let Some(workdir) = &self.workdir {

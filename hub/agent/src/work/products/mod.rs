@@ -1,6 +1,8 @@
-//! Delivers the logs, files and values of finished tasks, and adds their slices to the results. Everything here blocks.
+//! Delivers the logs, output files and return values of finished tasks, and records in each task's result which part of
+//! which blob holds them. All functions here block.
 //!
-//! Small ones become the result's attachment, and the others are uploaded first.
+//! If they are small, they are sent together with the result, as its *attachment*. Otherwise, they are uploaded before
+//! the result is sent.
 
 mod piece;
 #[cfg(test)]
@@ -51,17 +53,22 @@ impl Finished {
             return Ok(None);
         }
         let task = TaskResult::decode(result).zip(attempt.blobs().cloned());
-        let (result, blobs) =
-            task.ok_or_else(|| Fault::new(FailureCode::NotATask, "only a task can have logs and files"))?;
+        let (result, blobs) = task.ok_or_else(|| {
+            Fault::new(
+                FailureCode::NotATask,
+                "the shard left logs or output files to upload, but only a task can have them",
+            )
+        })?;
         blobs.close();
         let is_verified = attempt.is_verified();
         Ok(Some(Finished { result, logs, outputs, value, is_verified, blobs }))
     }
 
-    /// Returns whether everything fits into an attachment.
+    /// Returns whether the task's logs, files and value can be sent together with its result, as an attachment, instead
+    /// of being uploaded separately. They have to be small enough.
     ///
-    /// What a task has printed before it was stopped is uploaded instead, because the hub wants that even if it no longer
-    /// takes the result.
+    /// The logs of a task that was stopped early are always uploaded separately, because the hub wants them even if it
+    /// rejects the result.
     pub fn is_attachable(&self) -> bool {
         self.outputs.len() <= Outputs::INLINE_MAX
             && self.pieces().iter().map(Piece::bytes).sum::<u64>() <= ATTACHMENT_BYTES_MAX as u64
@@ -84,7 +91,10 @@ impl Finished {
         Ok((self.result.encode(), attachment))
     }
 
-    /// Uploads each large file, packs of everything else, and a tree that is too large for the result. Returns the encoded result.
+    /// Uploads the task's logs, files and value, and returns the encoded result that refers to them.
+    ///
+    /// Each large file becomes a blob of its own, and the small ones are packed into shared blobs. The list of output
+    /// files is uploaded too if it is too large for the result.
     ///
     /// # Errors
     /// If a file cannot be read, or the task has been cancelled.
@@ -176,7 +186,8 @@ impl Finished {
         streams(&self.logs).map(Source::Log).into_iter().chain(contents).map(Piece::new).collect()
     }
 
-    /// Completes the result with the digest and the slice of each of the [`Finished::pieces`], and returns the output tree.
+    /// Records in the result where the logs and the value are stored, and returns the list of output files with their
+    /// locations. `places` has the digest and the location of each of the [`Finished::pieces`], in the same order.
     fn fill_in(&mut self, places: Vec<(Digest, Slice)>) -> Vec<TreeEntry> {
         if self.is_verified && !self.logs.of(Stream::Stdout).omitted().is_empty() {
             let (kept_stdout, _) = places[Stream::Stdout as usize];

@@ -41,7 +41,7 @@ impl Piece<'_> {
         self.slice.bytes
     }
 
-    /// Points the slice into the blob `digest`. An empty slice refers to no blob.
+    /// Records that the piece is stored in the blob `digest`. An empty piece refers to no blob.
     pub fn place_in(&mut self, digest: Digest) {
         self.slice = if self.bytes() == 0 { Slice::default() } else { Slice { digest, ..self.slice } };
     }

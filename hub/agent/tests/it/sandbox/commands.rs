@@ -171,7 +171,7 @@ fn a_program_that_cannot_start_is_named_with_the_cause() {
         [("plain", "echo"), ("old.sh", "#!/opt/gone/python\n"), ("dos.sh", "#!/bin/sh\r\n"), ("bare.sh", "exit 4")];
     let cases = [
         ("no-such-program", "not on the agent's PATH"),
-        ("old.sh", "is `./old.sh`"),
+        ("old.sh", "write `./old.sh`"),
         ("./simulate", "not among the task's inputs"),
         ("./plain", "not executable"),
         ("./old.sh", "interpreter \"/opt/gone/python\""),

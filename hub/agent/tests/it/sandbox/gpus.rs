@@ -122,7 +122,7 @@ fn model_with_the_most_memory_is_offered() {
 fn declaration_selects_gpus_but_cannot_add_any() {
     let rig = |declared| Rig::configured(&[T400, A100, T400], Some(declared), |_| {});
     rig("T400").assert_offers(None, Some("t400:1:2GiB"), "");
-    rig("a100:4").assert_offers(None, ONE_A100, "declares more such GPUs than the 1");
+    rig("a100:4").assert_offers(None, ONE_A100, "declares more GPUs of that model than the 1");
     rig("a100:1:96GiB").assert_offers(None, ONE_A100, "");
     rig("h100").assert_offers(None, None, "usable models: a100-sxm4-80gb, t400");
 }

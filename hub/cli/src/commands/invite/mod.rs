@@ -32,7 +32,7 @@ use serde_json::json;
   forge invite --provider acme    one machine that you need not trust
   forge invite --provider acme --reusable --ttl never -o id > token
 
-A person's line works once. A provider's machines run `forge agent run --token-file token`.")]
+A person's invitation works once. A provider's machines run `forge agent run --token-file token`.")]
 pub struct Invite {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -54,7 +54,9 @@ pub struct Invite {
     /// Invite any number of your own machines to run the project's jobs
     #[arg(long)]
     agent: bool,
-    /// Create an enrolment token for agents whose work this provider is paid for; a provider key can omit the name
+    /// Create a token that enrols agents for this provider, who is paid for their work
+    ///
+    /// With a provider's API key, you can omit the name.
     #[arg(long)]
     provider: Option<Option<String>>,
     /// Create a one-time join token for a new node of the hub
@@ -75,7 +77,7 @@ const MACHINES: [&str; 3] = ["agent", "provider", "node"];
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the tokens of agents, or of nodes (secrets are not shown)
+    /// List the tokens with which agents or nodes can join (secrets are not shown)
     List {
         /// List the join tokens with which a node can still join
         #[arg(long, conflicts_with = "state")]
@@ -87,7 +89,7 @@ enum Verb {
         #[arg(long, default_value_t = 500)]
         limit: usize,
     },
-    /// Permanently revoke a token for agents or for a node, and if it has leaked, remove its agents too
+    /// Permanently revoke a token for agents or for a node, and optionally remove the agents that used it
     Revoke(revoke::Options),
 }
 
@@ -183,7 +185,7 @@ async fn for_person(
         ttl: options.ttl.clone(),
     };
     let NewKey { id, key, expires_at, .. } = client.post("/v1/invitations", &request).await?;
-    let key = key.context("the hub's first response was lost; run the command again")?;
+    let key = key.context("the hub's response with the invitation was lost; run the command again")?;
     let urls = Context { discovered: client.discovered(), ..context }.nodes();
     let encoded = Invitation::for_colleague(urls, ca_pem, key).await.encode();
     let command = format!("FORGE_INVITATION={encoded} forge join");
@@ -240,6 +242,8 @@ fn explain_refusal(failure: Failure) -> Failure {
     if failure.exit != AUTH {
         return failure;
     }
-    Failure::new(AUTH, failure.code(), "this invitation has already been used, has expired or was revoked")
-        .with_fix("ask for a new one; if it is recent and you have not used it, say so, because someone else may have")
+    Failure::new(AUTH, failure.code(), "this invitation has already been used, has expired or was revoked").with_fix(
+        "ask for a new invitation; if this one is recent and you have not used it, tell the sender, because someone \
+         else may have used it",
+    )
 }

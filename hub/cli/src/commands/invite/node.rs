@@ -40,7 +40,8 @@ pub async fn list(session: &Session, limit: usize) -> CommandResult {
     session.print_list("/v1/cluster/tokens", limit, JOIN_TOKENS).await
 }
 
-/// Returns whether an ID is that of a token with which a node can still join. Only an operator sees those.
+/// Returns whether `id` is the ID of a token with which a node can still join. Only an operator may list such tokens,
+/// so this is `false` for any other API key.
 pub async fn is_join_token(session: &Session, id: u64) -> Result<bool, Failure> {
     match session.client.list::<JoinToken>("/v1/cluster/tokens", usize::MAX).await.map_err(Failure::from) {
         Ok(tokens) => Ok(tokens.data.iter().any(|token| token.id == id.to_string())),

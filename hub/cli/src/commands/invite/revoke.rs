@@ -17,10 +17,10 @@ const CONCURRENT_REMOVALS_MAX: usize = 32;
 pub struct Options {
     /// ID from `forge invite list`; for a person's invitation, use `forge key revoke`
     id: u64,
-    /// Also remove the agents that have enrolled with it; their tasks start again elsewhere
+    /// Also remove the agents that have enrolled with the token; their tasks start again elsewhere
     #[arg(long)]
     with_agents: bool,
-    /// Only show what would end
+    /// Only show what would be revoked and removed
     #[arg(long)]
     dry_run: bool,
 }
@@ -35,7 +35,7 @@ pub async fn run(session: &Session, Options { id, with_agents, dry_run }: Option
         }
         confirm(session.global.yes, &format!("Revoke join token {id}"))?;
         session.print(Request::delete(format!("/v1/cluster/tokens/{id}")), JOIN_TOKENS).await?;
-        output::note(session.global.format, "This token is revoked, and admits no node.");
+        output::note(session.global.format, "This token is revoked, so no node can join with it.");
         return Ok(0);
     }
     let agents = agents_of(client, id).await?;
@@ -63,7 +63,10 @@ pub async fn run(session: &Session, Options { id, with_agents, dry_run }: Option
         })?;
         output::note(session.global.format, &format!("removed {}", describe(&agents)));
         if !agents.is_empty() {
-            output::warn("their earlier results are kept; do not load Python results from a machine that you distrust");
+            output::warn(
+                "the removed agents' earlier results are kept; do not load Python results from a machine that you \
+                 distrust",
+            );
         }
     }
     Ok(0)

@@ -20,7 +20,9 @@ pub struct TokenOptions {
     /// Name that identifies the token in `forge invite list`
     #[arg(long)]
     name: Option<String>,
-    /// Make the agent an anchor, which decides disputes over built-in kinds; only for machines that you operate
+    /// Make the agent an anchor, whose results the hub trusts; only for machines that you operate
+    ///
+    /// When agents disagree about a result of a built-in kind of job, an anchor's result settles the dispute.
     #[arg(long)]
     anchor: bool,
 }

@@ -45,7 +45,7 @@ pub async fn set(session: &Session, id: &str, changes: &Changes) -> CommandResul
 pub struct Retry {
     /// Job or group ID, name, or `last`
     id: String,
-    /// Run only the tasks that did not succeed; the new job has the complete table
+    /// Run only the tasks that did not succeed; the new job's table includes the earlier successes
     #[arg(long)]
     failed: bool,
     /// Replace or add input files of a command; the others stay as they were submitted
@@ -100,7 +100,8 @@ pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     Ok(0)
 }
 
-/// Waits for a retry, and saves its files where its first run did, if this machine has that folder.
+/// Waits for a retried job, and saves its output files in the folder where the original job's were saved, if that
+/// folder exists on this machine or is a URL.
 async fn finish(session: &Session, id: &str) -> CommandResult {
     let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
     let spec = command_output::spec(&job).unwrap_or_default();

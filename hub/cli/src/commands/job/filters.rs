@@ -35,7 +35,7 @@ pub struct Filters {
     /// Filter by state (comma-separated), e.g. running,queued
     #[arg(long)]
     state: Option<String>,
-    /// Only jobs whose results have been recalled
+    /// Only jobs whose results have been recalled, because an agent that computed them was found wrong
     #[arg(long)]
     recalled: bool,
     /// Only jobs submitted since this timestamp, date or duration, e.g. 2h
@@ -51,14 +51,16 @@ pub struct Filters {
 }
 
 impl Filters {
-    /// Returns whether the filters look for particular jobs, which a list must not hide in their groups.
+    /// Returns whether the filters search for particular jobs. A list then shows each matching job, instead of one row
+    /// for its group.
     pub fn is_search(&self) -> bool {
         [&self.name, &self.group, &self.command, &self.file, &self.search].into_iter().any(Option::is_some)
             || !self.labels.is_empty()
             || self.recalled
     }
 
-    /// Returns the name of the group, if it is looked for only among the caller's own.
+    /// Returns the value of `--group` if it is a name that is looked up only among the caller's own groups, which is
+    /// the case unless `--owner` names a user.
     pub fn own_group_name(&self) -> Option<&str> {
         let names_owner = self.owner.as_ref().is_some_and(|owner| owner != "*");
         self.group.as_deref().filter(|group| !names_owner && !ids::is_group(group))

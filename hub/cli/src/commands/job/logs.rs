@@ -19,10 +19,10 @@ use serde_json::json;
   forge logs last --follow    all tasks as they run, with the task before each line
   forge logs last --failed    only the tasks that have failed
   forge logs last --task 17   the stdout and stderr of one task, unchanged
-  forge logs last --raw       those of all tasks, unchanged and in order, like `parallel -k`
-  forge logs j1842.17.2       those of attempt 2 of task 17, and why it ended")]
+  forge logs last --raw       the output of all tasks, unchanged and in order, like `parallel -k`
+  forge logs j1842.17.2       the output of attempt 2 of task 17, and why it ended")]
 pub struct Logs {
-    /// Job ID, name or `last`, with .N for one of its tasks or shards; or an attempt ID
+    /// Job ID, name or `last`; add .N for one task or shard, or use an attempt ID such as j1842.17.2
     id: String,
     /// Show only this task, without prefixes; tasks count from 0
     #[arg(long, value_name = "N", conflicts_with = "failed")]

@@ -65,6 +65,8 @@ pub enum Verb {
         #[arg(long, requires = "save", conflicts_with = "failed")]
         checkpoints: bool,
         /// Save the unverified files and stdout of each attempt at this task, to compare them
+        ///
+        /// Use it to find out why the machines that ran a task of a verified job disagree.
         #[arg(long, value_name = "TASK", requires = "save", conflicts_with_all = ["failed", "checkpoints", "plot"])]
         copies: Option<u32>,
         /// Draw a built-in kind's result in this SVG file: a histogram, loss curve, map or heatmap
@@ -91,7 +93,7 @@ pub enum Verb {
         #[arg(long, default_value_t = 50)]
         limit: usize,
     },
-    /// Close an open job, which then ends with its last task
+    /// Stop adding tasks to a job that was submitted with `--open`, so that it can finish
     Close(IdArgument),
     /// Change the name or labels of any job, or the priority or limits of an active one
     #[command(after_help = "Examples:
@@ -118,9 +120,11 @@ pub enum Verb {
         /// Job or group ID, name, or `last`
         id: String,
     },
-    /// Resubmit a job that failed, was cancelled or has been recalled
+    /// Resubmit a job that failed or was cancelled, or whose results were recalled
+    ///
+    /// Results are recalled when an agent that computed them is later found to be wrong.
     Retry(change::Retry),
-    /// Put one task into a local folder, with its inputs, command, seed and software
+    /// Download a task's inputs, command, seed and software to a folder, to run it locally
     Reproduce(reproduce::Reproduce),
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
@@ -149,7 +153,9 @@ pub struct List {
     /// Show all matching jobs
     #[arg(long)]
     all: bool,
-    /// Show each job of a group, as searches and formats other than tables always do
+    /// List each job of a group, instead of one row for the group
+    ///
+    /// Searches, and output formats other than tables, always list each job.
     #[arg(long)]
     expand: bool,
     /// Show only the number of matching jobs by state and kind, and their total cost
@@ -294,7 +300,9 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
     {
         output::note(
             session.global.format,
-            &format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"),
+            &format!(
+                "`{name}` means your own group with that name; for a colleague's group, add --owner NAME or use its ID"
+            ),
         );
     }
     if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {
@@ -375,7 +383,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, scope: TaskS
     if !session.global.format.is_table() {
         results::warn_if_recalled(&job);
     }
-    // These formats print the raw result document, which lacks the warnings that follow from the job.
+    // These formats print the raw result document, which lacks the warnings that are derived from the job's record.
     if session.global.format.is_json() {
         for warning in forge_api::report::job_warnings(&job) {
             output::warn(&warning);

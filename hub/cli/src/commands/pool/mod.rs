@@ -30,7 +30,7 @@ const RUN_HELP: &str = "Examples:
   forge pool run slurm --max 20 --in-place      for `forge sbatch`, on a shared disk
   forge pool run ssh node1 node2 node3
 
-Without a provider, its key or --allow-project, the machines run your own project's programs.
+Without --provider, a provider key or --allow-project, the machines run your project's programs.
 SIGTERM or Ctrl-C cancels pending machines. Running ones leave once they are idle.";
 
 const INSTALL_HELP: &str = "\
@@ -63,11 +63,12 @@ struct Prepared {
     session: Session,
     engine: pool::Engine,
     report: forge_api::pool::PoolReport,
-    /// The project whose commands the agents allow by default.
+    /// The name of the project whose programs the pool's agents run because no `--allow-project` was given. `None` if
+    /// there is no such default.
     project: Option<String>,
 }
 
-/// Checks the options, and finds the provider and the project that they leave out.
+/// Checks a pool's options, and looks up the defaults for `--provider` and `--allow-project` if they were not given.
 async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure> {
     let templates = Templates::load(&options.engine)?;
     options.check(&templates)?;
@@ -88,8 +89,8 @@ async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure
     Ok(Prepared { session, engine, report, project })
 }
 
-/// Returns the ID of the pool's provider, and the default of `--allow-project`, if there is one. Choosing that default
-/// also records the project's consent to the provider.
+/// Returns the ID of the pool's provider and, if `--allow-project` gets a default, the name of that project. In that
+/// case, this also tells the hub that the project allows the provider's agents to run its programs.
 async fn owner(session: &Session, options: &Options) -> Result<(String, Option<String>), Failure> {
     let client = &session.client;
     let user = match client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {

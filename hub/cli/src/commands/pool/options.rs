@@ -25,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 // In a pool, `--allow-project` has a default, so no other option requires it.
 #[command(mut_args = |argument: clap::Arg| argument.requires(Resettable::<clap::Id>::Reset))]
 pub struct Options {
-    /// slurm, kubernetes, ssh, or the path of a file that defines an engine
+    /// What starts the machines: slurm, kubernetes, ssh, or the path of a file that defines another engine
     pub engine: String,
     /// Hosts for the ssh engine, each as `host` or `user@host`
     #[arg(value_name = "HOST", value_parser = host, required_if_eq("engine", "ssh"))]
@@ -33,16 +33,16 @@ pub struct Options {
     /// Arguments for sbatch, kubectl or ssh
     #[arg(last = true, value_name = "ARGUMENT")]
     pub arguments: Vec<String>,
-    /// Most machines at a time, including pending ones [default: the number of hosts]
+    /// Maximum number of machines at a time, including pending ones [default: the number of hosts]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), required_unless_present = "hosts")]
     max: Option<u32>,
     /// Name of the pool [default: that of the engine]
     #[arg(long, value_parser = service::name)]
     name: Option<String>,
-    /// Provider that owns the machines [default: the key's own, or else `team`]
+    /// Provider that owns the machines [default: the API key's provider, or else `team`]
     #[arg(long)]
     pub provider: Option<String>,
-    /// GPUs of each machine, as COUNT or MODEL:COUNT; only GPU work then starts machines
+    /// GPUs of each machine, as COUNT or MODEL:COUNT; machines then start only for work that needs a GPU
     #[arg(long, value_parser = gpus)]
     gpu: Option<String>,
     /// Container image that has `forge`, for Kubernetes
@@ -54,7 +54,8 @@ pub struct Options {
     /// Shell code to run on each machine before its agent, e.g. '. ~/env/bin/activate'
     #[arg(long, value_name = "CODE")]
     setup: Option<String>,
-    /// Least time between two listings of the machines, e.g. by squeue [default: 30s; kubernetes: 10s; ssh: 2s]
+    /// Minimum time between two checks of the machines' state, e.g. with squeue [default: 30s; kubernetes: 10s; ssh:
+    /// 2s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub poll_interval: Option<Duration>,
     #[command(flatten, next_help_heading = "Options of each agent")]
@@ -77,22 +78,22 @@ pub struct AgentOptions {
     /// Lifetime of a machine, e.g. 4h [default: the engine's]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     time_limit: Option<Duration>,
-    /// Stop taking work this long before the time limit [default: a tenth of it]
+    /// Stop taking work this long before a machine's time limit [default: a tenth of the limit]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     drain_timeout: Option<Duration>,
     /// Give a machine back after this long without work [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     exit_when_idle: Option<Duration>,
-    /// Address that agents try first, such as the URL of a site's cache
+    /// Hub address that agents try first, such as the URL of a site's cache
     #[arg(long, value_name = "ADDRESS")]
     hub: Option<forge_agent::PreferredHub>,
     /// Accept only jobs of this kind (repeatable)
     #[arg(long = "kind", value_name = "KIND", value_parser = forge_agent::executors::kinds(), hide_possible_values = true)]
     kinds: Vec<String>,
-    /// Region to advertise, e.g. eu
+    /// Region of the machines, e.g. eu; jobs can require it with `--region`
     #[arg(long)]
     region: Option<String>,
-    /// Advertise installed software (repeatable)
+    /// Tag for installed software that jobs can require (repeatable)
     #[arg(long)]
     software: Vec<String>,
     #[command(flatten)]
@@ -113,7 +114,8 @@ fn gpus(text: &str) -> Result<String, &'static str> {
     gpus.map(|gpus| gpus.to_string()).ok_or("expected 1 to 64 whole GPUs, such as 2 or a100:4")
 }
 
-/// Returns the value of an engine's variable, which is empty for an option that was not given.
+/// Formats an option as the value of an environment variable, such as `POOL_CPUS`, for the scripts that start machines.
+/// The value is empty if the option was not given.
 fn text(value: Option<impl ToString>) -> String {
     value.map(|value| value.to_string()).unwrap_or_default()
 }
@@ -146,8 +148,9 @@ impl Options {
         agent::check_drain_timeout(self.agent.time_limit, self.agent.drain_timeout)
     }
 
-    /// Returns the pool's engine, and its report without any machines. `project` is the default of `--allow-project`,
-    /// and `user` the one whom `--in-place` means.
+    /// Returns the pool's engine, which starts and lists its machines, and the description of the pool that is reported
+    /// to the hub, as yet without any machines. `project` is the default of `--allow-project`. `user` is the user whose
+    /// jobs may run in place, if `--in-place` was given.
     pub fn resolve(
         &self,
         templates: Templates,

@@ -8,7 +8,8 @@ use forge_api::job::Job;
 use forge_client::{Client, Error, Request};
 use serde_json::{Value, json};
 
-/// How often other clients may take the job's next task number before the command gives up.
+/// Maximum number of retries when another client adds tasks to the same open job first, and so takes the task numbers
+/// that this command asked for.
 const CONFLICTS_MAX: u32 = 1000;
 
 /// Adds the tasks in `spec` to the open job `name`, and prints their numbers.

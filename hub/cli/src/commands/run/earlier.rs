@@ -20,13 +20,14 @@ use std::path::Path;
 /// How many jobs are searched for one that can be reused.
 const RUNS_SEARCHED_MAX: usize = 50;
 
-/// What a job takes from earlier ones.
+/// What a new job takes from earlier jobs: its dependencies, input files, and values for `--each`.
 #[derive(Default)]
 pub struct Earlier {
     pub after: Vec<DependencyRequest>,
     /// The task inputs that come from earlier jobs.
     pub inputs: Vec<String>,
-    /// The axes that range over earlier jobs, keyed by the text of their `--each`.
+    /// The values of each `--each` that ranges over the tasks or files of an earlier job, keyed by the text of that
+    /// option.
     pub each: BTreeMap<String, Each>,
 }
 
@@ -38,7 +39,8 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
     if is_local || path.starts_with('/') { None } else { Some((job, path)) }
 }
 
-/// Warns if tasks would find an old version of a file where a local run would find what the dependency has written.
+/// Warns if the new job's tasks may not see the files that the job `after` writes, although they would if both commands
+/// were run locally one after the other.
 async fn warn_of_unseen_files(
     session: &Session,
     options: &RunOptions,
@@ -55,10 +57,11 @@ async fn warn_of_unseen_files(
     let has_outputs = spec["outputs"].as_array().is_some_and(|outputs| !outputs.is_empty());
     if sends_files && !spec["in_place"].is_null() && job.ended_at.is_none() {
         warn(&format!(
-            "your files are sent now, while {id} may still change them; wait for it first, or run in place too"
+            "your files are sent now, while {id} may still change them; wait for it first, or use `--in-place` for \
+             this job too"
         ));
     } else if options.in_place && (has_workdir || has_outputs) {
-        warn(&format!("a job in place gets the files of {id} only if you have saved them"));
+        warn(&format!("a job that runs in place gets the files of {id} only if you have saved them to its folder"));
     } else if options.workdir.is_some() && has_workdir && after.folder.is_none() {
         warn(&format!("tasks find the changes of {id} in `{id}/`; to apply them to your files, use `--after {id}=.`"));
     }
@@ -81,7 +84,7 @@ impl Earlier {
             let Some((job, path)) = reference(text) else { continue };
             if text.ends_with(WRITABLE) {
                 let failure = Failure::usage(format!("`--input {text}`: the files of another job are read-only"));
-                return Err(failure.with_fix("copy it in the task, or use `--workdir`"));
+                return Err(failure.with_fix("have the task copy the file before changing it, or use `--workdir`"));
             }
             if path.is_empty() || path.contains(['*', '?']) {
                 let fix = format!(
@@ -119,7 +122,8 @@ impl Earlier {
                 earlier.reuse(last_run_in(session, options, workdir).await?)
             }
             Some(name) => match ids::JOB.find(&session.client, name).await {
-                // The same line works for the very first run.
+                // With no earlier job, `--reuse last` reuses nothing, so that the same command line works for the first
+                // run.
                 Err(failure) if name == "last" && failure.exit == NOT_FOUND => {}
                 found => {
                     let id = found?;
@@ -141,11 +145,13 @@ impl Earlier {
         Ok(earlier)
     }
 
-    /// Marks `job` as the one whose results are reused, and makes it a dependency without files if it is none yet.
+    /// Marks `job` as the job whose results are reused. If it is not a dependency yet, it is added as one that provides
+    /// no files.
     fn reuse(&mut self, job: Option<String>) {
         if let Some(DependencyRequest { job, .. }) = self.after.iter().find(|dependency| dependency.folder.is_none()) {
             warn(&format!(
-                "the files of {job} are in a folder with that name, so no run after another job can be reused; use `--after JOB=FOLDER`"
+                "the files of {job} are in a folder named after that job, so runs that depend on different jobs cannot \
+                 reuse each other's results; use `--after JOB=FOLDER`"
             ));
         }
         let Some(job) = job else { return };
@@ -264,7 +270,7 @@ async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<
     table_of(format!("{}.csv", dependency.job), rows)
 }
 
-/// Returns an axis with a value for each of a job's outputs that matches `glob`.
+/// Returns the values for `--each NAME=@JOB:GLOB`: the path of each of that job's outputs that matches `glob`.
 async fn each_file(
     session: &Session,
     dependency: &mut DependencyRequest,
@@ -293,7 +299,9 @@ async fn each_file(
     }
     if values.is_empty() {
         let fix = example_path_for_error
-            .map_or("keep its files with `--output`".into(), |path| format!("its files have paths such as `{path}`"));
+            .map_or("that job kept no files; run it again with `--output`".into(), |path| {
+                format!("that job's files have paths such as `{path}`")
+            });
         return Err(Failure::usage(format!("no output of {job} matches")).with_fix(fix));
     }
     Ok(Each::Inline(Axis::Values { name: name.into(), values }))

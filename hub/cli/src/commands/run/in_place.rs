@@ -1,4 +1,5 @@
-//! `--in-place`: marks the current folder, and packs this process's environment.
+//! `--in-place`: writes a marker file by which agents recognise the current folder on a shared disk, and packs this
+//! process's environment variables for the tasks.
 
 use crate::session::Session;
 use crate::terminal::fail::Failure;
@@ -29,7 +30,8 @@ pub enum Exported {
     Login,
 }
 
-/// Describes the current folder. Unless this is a dry run, it gets a new marker.
+/// Describes the current folder for a job that runs in it. Unless this is a dry run, it appends a random token to a
+/// marker file in the folder, so that an agent can check that it sees this very folder and not a copy.
 pub async fn describe(session: &Session, is_dry_run: bool) -> Result<InPlace, Failure> {
     let folder = std::env::current_dir().ok().and_then(|folder| folder.into_os_string().into_string().ok());
     let folder = folder.ok_or_else(|| Failure::usage("the current folder is gone, or its path is not UTF-8"))?;
@@ -38,7 +40,7 @@ pub async fn describe(session: &Session, is_dry_run: bool) -> Result<InPlace, Fa
     let marker = if is_dry_run { Ok(Marker::default()) } else { mark() };
     rustix::process::umask(umask);
     let marker = marker.map_err(|error| {
-        Failure::usage(format!("cannot mark {folder} for the agents: {error}"))
+        Failure::usage(format!("cannot mark {folder} with the file by which agents recognise it: {error}"))
             .with_fix("submit from a folder that you can write to")
     })?;
     Ok(InPlace { folder, marker: marker.encode(), user, umask: umask.as_raw_mode() as _, python: None })
@@ -54,13 +56,14 @@ fn mark() -> io::Result<Marker> {
     Ok(Marker { inode: file.metadata()?.ino(), offset, ..marker })
 }
 
-/// Returns the value of [`ENVIRONMENT`](forge_tasks::command::in_place::ENVIRONMENT) for tasks in `folder`.
+/// Packs this process's environment variables, compressed and in base64, into the value of
+/// [`ENVIRONMENT`](forge_tasks::command::in_place::ENVIRONMENT), from which tasks that run in `folder` get them.
 pub fn environment(exported: Exported, folder: &str) -> Result<String, Failure> {
     let mut variables = BTreeMap::new();
     for (name, value) in std::env::vars_os() {
         let name = name.to_string_lossy().into_owned();
         let is_wanted = exported == Exported::All || matches!(name.as_str(), "HOME" | "LOGNAME" | "SHELL" | "USER");
-        // Our own variables have keys and tokens.
+        // The `FORGE_` variables are left out because they hold API keys and tokens.
         if !is_wanted || name.starts_with("FORGE_") || OF_SESSION.split(' ').any(|listed| listed == name) {
             continue;
         }

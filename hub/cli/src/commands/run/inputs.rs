@@ -29,7 +29,8 @@ pub enum Source {
     Folder,
     /// A symbolic link with this target.
     Link(String),
-    /// A file of this size that the user cannot read either.
+    /// A file of this size that the user cannot read. It is not uploaded: tasks see it in listings, but cannot read it
+    /// either.
     Placeholder(u64),
 }
 
@@ -79,7 +80,8 @@ pub struct Inputs {
     /// The outputs that are plain paths. An input inside one of them is writable, as it would be in a local run.
     outputs: Vec<String>,
     filter: InputFilter,
-    /// The entries that folders have left out, by the path that they would have had.
+    /// The files and folders inside input folders that are not uploaded, each with the reason and the path that tasks
+    /// would have seen.
     left_out: Vec<(Reason, String)>,
     /// The local folders whose contents go to the top of a task's folder, as with `--input .`.
     top_folders: Vec<PathBuf>,
@@ -153,9 +155,10 @@ impl Inputs {
         Ok(())
     }
 
-    /// Adds a file or a pipe, or a folder without its private files. An empty `name` is the task's folder.
+    /// Adds a file, a pipe, or a folder without its private files, so that tasks see it at `name`. An empty `name` puts
+    /// a folder's contents directly into the task's folder.
     ///
-    /// A relative link that stays inside that folder remains a link. Any other is followed.
+    /// A relative symbolic link that stays inside the added folder is sent as a link. Any other link is followed.
     pub fn add(&mut self, path: &str, name: &str, role: Role) -> Result<(), Failure> {
         if is_url(path) {
             return url::check(path).and_then(|()| self.insert(name, Input::new(Source::Url(path.into()), role)));
@@ -173,7 +176,8 @@ impl Inputs {
         self.walk(local, name, name, role, local)
     }
 
-    /// Returns the local inputs in groups that must not share a pack.
+    /// Returns the local inputs in groups. Small files are uploaded together in one blob (a pack), but only with files
+    /// of the same group.
     ///
     /// A task should not have to download other tasks' files to get the shared ones, and a project's folder should not
     /// be uploaded again because each job adds a small file to it.
@@ -190,13 +194,15 @@ impl Inputs {
         groups.into_values().collect()
     }
 
-    /// Returns what folders have left out and why, unless the user has named it too.
+    /// Returns the paths inside input folders that are not uploaded, each with the reason. A path that the user has
+    /// also named as an input is uploaded, and so is not listed.
     pub fn left_out(&self) -> BTreeMap<String, &'static str> {
         let absent = self.left_out.iter().filter(|(_, name)| !self.contains(name));
         absent.map(|(reason, name)| (name.clone(), reason.name())).collect()
     }
 
-    /// Refuses names that suggest a secret, and warns of entries that cannot be sent. Call it after the last input.
+    /// Fails if an input folder contains files whose names suggest a secret, and warns about files that cannot be sent.
+    /// Call it after adding the last input.
     pub fn check_left_out(&self) -> Result<(), Failure> {
         let left_out_as = |wanted: Reason| {
             let unnamed = self.left_out.iter().filter(|(reason, name)| *reason == wanted && !self.named.contains(name));
@@ -206,7 +212,7 @@ impl Inputs {
         if !suspicious.is_empty() {
             return Err(Failure::usage(format!("these files may hold secrets: {}", list_paths(&suspicious, 0)))
                 .with_fix(input_filter::NAME_OR_IGNORE)
-                .with_fix("or send one this time with `--input`"));
+                .with_fix("or name a file with `--input` to send it this time"));
         }
         let unsupported = left_out_as(Reason::Unsupported);
         if !unsupported.is_empty() {
@@ -227,8 +233,10 @@ impl Inputs {
         self.insert(name, Input::new(Source::Memory(contents.into()), Role::SHARED))
     }
 
-    /// Adds `path` recursively. `root` is the name of the folder that the user has named or a link has led to.
-    /// `named` is the local path that the user has given.
+    /// Adds the local `path` recursively, so that tasks see it at `name`.
+    ///
+    /// `root` is the name of the folder that the user has given or that a link has led to; only links that stay inside
+    /// it are sent as links. `named` is the local path that the user has given.
     fn walk(&mut self, path: &Path, name: &str, root: &str, role: Role, named: &Path) -> Result<(), Failure> {
         let metadata = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
         if metadata.is_file() {
@@ -279,7 +287,8 @@ impl Inputs {
         self.outputs.iter().any(|output| Path::new(name).starts_with(output))
     }
 
-    /// Adds one input. The same source under the same name gets both roles, and a different one is an error.
+    /// Adds one input. If the same file is added twice under one name, it is shared or writable if either addition says
+    /// so. Fails if a different input already has that name.
     fn insert(&mut self, name: &str, mut input: Input) -> Result<(), Failure> {
         input.role.is_writable |= self.is_output(name);
         // A parent folder was recorded as empty if all its contents were left out. It is no longer empty.
@@ -376,7 +385,8 @@ pub fn default_name(path: &str) -> String {
     relative(path).unwrap_or_else(|| last_component(path))
 }
 
-/// Names the paths that one pattern matches. Those outside the current folder lose the folders that all of them share.
+/// Returns the paths at which tasks see the files that one pattern has matched. For files outside the current folder,
+/// the leading folders that all matches have in common are removed.
 pub fn names_of_matches(workdir: Option<&Path>, paths: &[String]) -> Vec<String> {
     let Some(first) = paths.first() else { return Vec::new() };
     let shared_with_first = |path: &String| components(path).zip(components(first)).take_while(|(a, b)| a == b).count();

@@ -17,7 +17,7 @@ const JOB: &str = "The job";
 const COMMON_FLAGS: [(&str, &str); 12] = [
     ("each", "One task per value or row: i=1..9, FILE.csv"),
     ("workdir", "Run in a copy of this folder; get its changes"),
-    ("in-place", "Run in this very folder, on a shared disk"),
+    ("in-place", "Run directly in this folder, on a shared disk"),
     ("input", "Files or folders that the program reads"),
     ("output", "A file that it writes and you want to keep"),
     ("image", "Container image to run in"),
@@ -45,15 +45,16 @@ const LONG_HELP: &str = "Examples:
   Once, like a local command, with its output, files and exit code:
     forge run --input src --output app --cpus 8 -- cc -o app src/main.c
 
-A task sees only its inputs, and its own or the agent's software. By default, it has 1 CPU, 1 GiB of memory and no \
-network. If its last line of stdout is a JSON object, such as {\"price\": 7.13}, its fields become columns of the table.
+A task sees only its inputs, and the job's software or else the agent's. By default, it has 1 CPU, 1 GiB of memory \
+and no network. If its last line of stdout is a JSON object, such as {\"price\": 7.13}, its fields become columns of \
+the table.
 
 COMMAND and --output can use {NAME}, {NAME.stem}, {NAME.name}, {NAME.dir}, {task} and {seed}. To take --cpus, --memory \
 or --time-limit from a column, write '{NAME}'. For pipes and redirections, name a shell and pass values as its \
 arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 
-Without --each, logs keep 256 MiB, and the exit code is the program's, or 123 (out of memory), 124 (time limit), \
-125 (forge failed) or 127 (could not start).
+Without --each, up to 256 MiB of output is kept, and the exit code is the program's, or 123 (out of memory), \
+124 (time limit), 125 (forge failed) or 127 (could not start).
 
 With --verify, other machines run tasks again and compare what they produce, so the program must be deterministic. \
 Its stdout and files appear once the whole job has been verified; `forge logs` shows unverified output.
@@ -74,8 +75,9 @@ fn with_short_help(argument: Arg) -> Arg {
 #[command(after_help = SHORT_HELP, after_long_help = LONG_HELP, mut_args(with_short_help))]
 #[command(arg_required_else_help = true, override_usage = "forge run [OPTIONS] -- COMMAND [ARGUMENT]...")]
 pub struct RunOptions {
-    /// Run one task for each row or value: FILE.csv, NAME=A,B,C, NAME=1..100[..STEP], 'NAME=@[JOB:]FILES', NAME=- (lines of
-    /// stdin) or JOB: (its tasks); repeat for a grid
+    /// Run one task for each row of FILE.csv, or for each value: NAME=A,B,C (a list), NAME=1..100[..STEP] (a range),
+    /// 'NAME=@[JOB:]FILES' (matching files), NAME=- (lines of stdin) or JOB: (that job's tasks); repeat it to run every
+    /// combination
     #[arg(long, value_name = "VALUES")]
     pub each: Vec<String>,
     /// Start each task in a private copy of this folder, and bring back what it creates or changes
@@ -86,8 +88,8 @@ pub struct RunOptions {
     pub in_place: bool,
     #[arg(skip)]
     pub(super) exported: Exported,
-    /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own, and
-    /// PATH:rw a copy that it can change
+    /// Files, folders or URLs (https, s3) that the program reads. With a placeholder, as in 'reads/{NAME}.fq' or
+    /// 'JOB:{NAME}.bam', each task gets only its own file. Write PATH:rw to give tasks a copy that they can change
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub inputs: Vec<String>,
     /// A file, folder or glob that the program writes and you want to keep (repeatable)
@@ -101,7 +103,7 @@ pub struct RunOptions {
     pub save: Option<PathBuf>,
     #[command(flatten)]
     pub software: crate::software::SoftwareOptions,
-    /// Run only the tasks that are new, have failed or have changed since this job, such as `last`
+    /// Reuse the results of this job, such as `last`, and run only tasks that are new, failed or changed
     #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
     pub reuse: Option<String>,
     /// Submit the job and return at once
@@ -113,10 +115,14 @@ pub struct RunOptions {
 
     #[command(flatten, next_help_heading = TASK)]
     pub task: Flags<TaskOptions, false>,
-    /// Where the program saves its state; after exit code 85 it resumes with that, on any agent (repeatable)
+    /// A file or folder in which the program saves its state (repeatable)
+    ///
+    /// If the program exits with code 85, it is started again with these files, on any agent.
     #[arg(long, value_name = "PATH", help_heading = TASK)]
     pub checkpoint: Vec<String>,
-    /// Set an environment variable, or pass on your own; only you can see its value, but use --secret for credentials (repeatable)
+    /// Set an environment variable, or pass on your own by omitting the value (repeatable)
+    ///
+    /// Other users cannot see the value, but use --secret for credentials.
     #[arg(long, value_name = "NAME[=VALUE]", help_heading = TASK)]
     pub env: Vec<String>,
     /// Read stdin to its end, and pass it to the program
@@ -132,7 +138,9 @@ pub struct RunOptions {
     #[command(flatten, next_help_heading = JOB)]
     pub job: Flags<JobRequest, false>,
 
-    /// Add the tasks to this open job, whose options they inherit, and return at once
+    /// Add the tasks to this job, which was submitted with --open, and return at once
+    ///
+    /// The new tasks inherit that job's options.
     #[arg(long = "job", id = "add_to", value_name = "JOB", help_heading = JOB, conflicts_with_all = ["save", "after"])]
     pub add_to: Option<String>,
     /// The program and its arguments
@@ -169,13 +177,14 @@ impl RunOptions {
         values.into_iter().map(|text| workdir::output_path(self.workdir.as_deref(), text)).collect()
     }
 
-    /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.
+    /// Returns whether `forge run` runs a single task and behaves like the program itself, relaying its output and exit
+    /// code, instead of reporting on a job.
     pub fn is_single(&self) -> bool {
         self.each.is_empty() && !self.is_detached() && !self.dry_run
     }
 
-    /// Returns whether `forge run` exits right after submitting. It does so for an open job, which would never end
-    /// while it waits.
+    /// Returns whether `forge run` exits right after submitting. It also does so for an open job (one that accepts more
+    /// tasks), which does not end until somebody closes it.
     pub fn is_detached(&self) -> bool {
         self.detach || self.add_to.is_some() || self.job.given["open"] == true
     }

@@ -1,4 +1,5 @@
-//! The axes of a job, and the local files that differ between its tasks.
+//! The parameters of a job, with one *axis* of values for each `--each`, and the local files that differ between its
+//! tasks.
 
 use super::inputs::{self, Inputs, Role};
 use super::upload::Blobs;
@@ -17,20 +18,20 @@ use std::path::{Path, PathBuf};
 /// Maximum size of a list of values inside the spec. A longer list is uploaded as a table, because a spec's size is
 /// limited.
 const INLINE_BYTES_MAX: usize = 2048;
-/// The fix for a placeholder in a job without parameters.
+/// The hint that is shown when a command has a placeholder such as `{NAME}`, but no `--each` gives it values.
 pub const ADD_EACH: &str =
     "give the placeholder its values with `--each NAME=A,B,C` or `--each FILE.csv`, before the `--`";
 
 #[derive(Default)]
 pub struct Parameters {
     pub axes: Vec<Axis>,
-    /// The axes that are tables, parsed and as they are uploaded.
+    /// The parsed CSV tables of the `--each` options that have one. `csv` has the same tables as they are uploaded.
     tables: Vec<Table>,
     pub csv: Vec<Bytes>,
     pub task_inputs: Vec<String>,
 }
 
-/// Who has chosen the values of an axis.
+/// Who has chosen the values of one `--each`.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Origin {
     User,
@@ -45,12 +46,14 @@ struct TemplatedInput {
     /// The path at which tasks see the input.
     name: TaskInput,
     role: Role,
-    /// The path as the user wrote it, if another job supplies values.
+    /// The path as the user wrote it, if some `--each` takes its values from another job. The files that it expands to
+    /// are then checked, so that those values cannot select a private file.
     foreign_template: Option<PathBuf>,
 }
 
 impl Parameters {
-    /// Builds the axes, and adds the files that they and the `given` values of `--input` name.
+    /// Builds the job's parameters from its `--each` options. Also adds to `inputs` the files that those options and
+    /// the `given` values of `--input` name, and adds CSV tables to `blobs`.
     pub fn new(
         each: Vec<(Each, Origin)>,
         mut given: Vec<(String, Role)>,
@@ -90,8 +93,10 @@ impl Parameters {
             let default_name = default_name(inputs.workdir.as_deref(), &text);
             let (local, name) = renamed.unwrap_or((&text, &default_name));
             if inputs::relative(local).is_none() && argv.iter().any(|word| word.contains(local)) {
-                return Err(Failure::usage(format!("tasks see `{local}` as `{name}`"))
-                    .with_fix(format!("write {name} in the command")));
+                return Err(Failure::usage(format!(
+                    "the command uses a local path, but tasks see `{local}` as `{name}`"
+                ))
+                .with_fix(format!("write {name} in the command")));
             }
             templated.push(TemplatedInput {
                 local: parse(local)?,
@@ -151,7 +156,9 @@ impl Parameters {
 }
 
 impl TemplatedInput {
-    /// Adds every task's file to `inputs`. The grids have the values as the user gave them, and as tasks get them.
+    /// Adds to `inputs` the file that this `--input` expands to for each task. `as_given` has the parameter values as
+    /// the user gave them, which locate the local files. `as_seen_by_tasks` has them as tasks get them, which determine
+    /// the files' names in a task's folder.
     fn add_files(&self, as_given: &Grid<'_>, as_seen_by_tasks: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
         let used_parameters = || self.local.parameters().chain(self.name.parameters());
         // Many tasks have the same values of these parameters, so visit only the tasks at which they can differ.
@@ -171,10 +178,10 @@ impl TemplatedInput {
                     filter.check_match(Path::new(&local.text), template).map_err(Failure::usage)?
             {
                 return Err(Failure::usage(format!(
-                    "the values of another job name the private file {:?}",
+                    "the `--each` values from another job name the private file {:?}",
                     local.text
                 ))
-                .with_fix("to send it, list the values yourself"));
+                .with_fix("to send that file, list the values in `--each` yourself"));
             }
             let invalid = |why| {
                 Failure::usage(format!("the input {:?} {why}", name.text))
@@ -205,7 +212,8 @@ fn default_name(workdir: Option<&Path>, template: &str) -> String {
     }
 }
 
-/// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.
+/// Converts the values of one `--each` to the form that tasks get: local paths become relative to the task's folder,
+/// and a long list becomes a CSV table. `is_path` says which parameters hold local paths.
 fn for_tasks(each: Each, workdir: Option<&Path>, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
     let value_for_tasks = |(name, value): (&String, &str)| {
         if is_path(name) && !value.is_empty() { make_relative(workdir, value) } else { value.to_owned() }
@@ -248,7 +256,8 @@ fn make_relative(workdir: Option<&Path>, path: &str) -> String {
     format!("{relative}{}", if path.ends_with('/') { "/" } else { "" })
 }
 
-/// Returns the axis with these rows, of which the first is the header.
+/// Builds the values of one `--each` as a CSV table from `rows`, of which the first is the header. `source` names the
+/// table in messages.
 pub fn table_of(source: String, rows: impl IntoIterator<Item = Vec<String>>) -> Result<Each, Failure> {
     let csv = join(rows, "", |row| join(row, ",", |value| format!("\"{}\"", value.replace('"', "\"\""))) + "\n");
     Each::of_csv(source, csv.into())

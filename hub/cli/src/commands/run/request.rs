@@ -115,9 +115,10 @@ fn check_options(options: &RunOptions) -> Result<(), Failure> {
     }
     if options.in_place && options.is_verified() {
         return Err(Failure::usage(
-            "a job that runs in place cannot be verified, because its copies would share a folder",
+            "a job that runs in place cannot be verified, because its copies would share a folder when a task is run \
+             again to check it",
         )
-        .with_fix("use `--workdir .`, which gives each its own"));
+        .with_fix("use `--workdir .`, which gives each run its own copy of the folder"));
     }
     let readers = options.each.iter().filter(|each| *each == "-" || each.ends_with("=-")).count();
     match readers + usize::from(options.stdin) {
@@ -134,8 +135,8 @@ fn check_options(options: &RunOptions) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns whether stdin has data, or is a pipe that was made for this command and may yet have some. An idle pipe that
-/// a script has inherited, as from `ssh`, is neither.
+/// Returns whether the user seems to have piped something into this command: stdin has data, or is a pipe that was made
+/// for this command and may yet get some. An idle pipe that a script has inherited, as from `ssh`, does not count.
 fn has_piped_stdin() -> bool {
     let stdin = std::io::stdin();
     let Ok(own) = std::fs::metadata("/dev/stdin") else { return false };
@@ -157,9 +158,13 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
         || job.as_object().is_some_and(|given| given.values().any(|value| *value != json!({})))
     {
         return Err(Failure::usage(
-            "added tasks have the name, group, labels, limits, requirements and software of their job",
+            "added tasks have the name, group, labels, limits, requirements and software of their job, so these cannot \
+             be set with `--job`",
         )
-        .with_fix("set those when you open the job, or use a column, as in `--each n=4 --cpus '{n}'`"));
+        .with_fix(
+            "set such options when you open the job, or take the value from a parameter, as in `--each n=4 --cpus \
+             '{n}'`",
+        ));
     }
     // The spec is merged into that of the open job, where a null deletes a setting such as `cpus_from`. Drop the nulls
     // so that the new tasks inherit those settings.
@@ -255,7 +260,8 @@ fn default_name(command: &[String]) -> Option<String> {
     if name.is_empty() { None } else { Some(name) }
 }
 
-/// Reports faults in terms of the options that caused them.
+/// Turns the validation errors of a job's request into one usage error, which names the command-line option behind each
+/// of them.
 fn rejected(options: &RunOptions, faults: Vec<FieldFault>) -> Failure {
     let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
     let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);

@@ -1,4 +1,5 @@
-//! `forge run` without `--each`, which stands in for the program: the same output, files and exit code.
+//! `forge run` without `--each`, which behaves as if the program ran locally: it gives the same output, files and exit
+//! code.
 
 use super::RunOptions;
 use super::inputs::Inputs;
@@ -34,10 +35,12 @@ use tokio::time::Instant;
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(800);
 const LONG_POLL: Duration = Duration::from_secs(30);
-/// How long a job waits before the user is told why, on a terminal and elsewhere.
+/// How long a job may wait to start before the user is told why, if stderr is a terminal. Otherwise,
+/// `EXPLAIN_IN_SCRIPT_AFTER` applies.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const EXPLAIN_IN_SCRIPT_AFTER: Duration = Duration::from_secs(30);
-/// How long a job waits for the hub or for a machine before the user is told. Agents reconnect sooner than this.
+/// How long a job may wait for the hub's storage or for a machine before the user is told why. Agents reconnect sooner
+/// than this, so a brief interruption prints nothing.
 const EXPLAIN_OUTAGE_AFTER: Duration = Duration::from_secs(8);
 /// The exit codes of a process that was killed by SIGPIPE and by SIGTERM.
 const BROKEN_PIPE: u8 = 141;
@@ -132,7 +135,7 @@ async fn follow(
     };
     // `map(Ok)` holds back a failure to save until all output has been relayed.
     let (job, task) = try_join(relay_until_finished(session, id, live), wait_and_save.map(Ok)).await?;
-    // A disputed task has no result of its own, and so no stdout.
+    // A task whose runs on different machines disagree has no result of its own, and so no stdout.
     let has_result = matches!(task, Ok(Some(Task { duration_ms: Some(_), .. })));
     if has_result || job.progress.succeeded > 0 {
         relay(session, &job, held).await?;
@@ -182,9 +185,8 @@ async fn follow(
     // from a pipe or a file could not tell otherwise.
     if code == 0 && relays.first().is_some_and(is_damaged) && !std::io::stdout().is_terminal() {
         let detail = format!("{id} succeeded, but its stdout was not relayed exactly");
-        return Err(
-            Failure::new(RUN_FAILED, "incomplete_output", detail).with_fix("keep all of it with `--stdout FILE`")
-        );
+        return Err(Failure::new(RUN_FAILED, "incomplete_output", detail)
+            .with_fix("to get the exact output, keep all of it with `--stdout FILE`"));
     }
     Ok(code)
 }
@@ -308,7 +310,8 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
     }
 }
 
-/// Prints what would end a job's wait. The job goes on if the hub cannot say.
+/// Prints the hub's suggestions for getting a waiting job to start. A failed request is ignored, and the command keeps
+/// following the job.
 async fn print_suggestions(session: &Session, id: &str) {
     let request = Request::get(format!("/v1/jobs/{id}/explain"));
     let Ok(explanation) = session.client.json::<Explanation>(request).await else { return };
@@ -317,7 +320,8 @@ async fn print_suggestions(session: &Session, id: &str) {
     }
 }
 
-/// Returns the program's exit code, or the failure that takes its place.
+/// Returns the exit code of the task's program. If the program did not exit by itself, for example because it timed out
+/// or never started, returns a failure that says why.
 fn exit_code(job: &Job, task: &Task) -> CommandResult {
     if task.state == TaskState::Succeeded {
         return Ok(0);
@@ -366,16 +370,17 @@ fn job_failure(job: &Job) -> Failure {
     }
 }
 
-/// Copies one of the task's streams to ours.
+/// Copies the task's stdout or stderr to the same stream of this process.
 struct Relay {
     stream: LogStream,
     reader: LogReader,
     /// Whether an attempt goes on from a checkpoint, instead of printing everything again.
     resumes: bool,
     shown: Shown,
-    /// Whether some bytes were not kept.
+    /// Whether part of the output was skipped, because it exceeded the task's log limit.
     has_gap: bool,
-    /// Whether the output of an earlier attempt was followed by different output.
+    /// Whether the task was run again and printed something different, so that its output was relayed a second time
+    /// from the start.
     has_repeat: bool,
 }
 
@@ -420,8 +425,8 @@ impl Relay {
     }
 }
 
-/// What has been relayed of a stream. A task that is run again after losing its agent usually prints the same, which
-/// must not appear twice.
+/// A hash and byte count of what has been relayed of a stream so far. A task that is run again after losing its agent
+/// usually prints the same output, which must not be shown twice.
 #[derive(Default)]
 struct Shown {
     bytes: blake3::Hasher,

@@ -25,12 +25,13 @@ use std::time::Duration;
 
 /// Maximum size of a file that shares a pack with others. A larger file is a blob of its own.
 const PACKED_BYTES_MAX: u64 = 256 << 10;
-/// Average size of a pack, and the multiple of it at which a pack ends whatever its contents.
+/// The average size of a pack, which is a blob that holds many small files. A pack is closed at the latest when it
+/// reaches `PACK_FACTOR_MAX` times this size.
 const PACK_BYTES_MEAN: u64 = 4 << 20;
 const PACK_FACTOR_MAX: u64 = 4;
 /// Number of concurrent uploads.
 const UPLOADS_MAX: usize = 8;
-/// Smaller uploads show no progress.
+/// Minimum total size of an upload for which a progress bar is shown.
 const PROGRESS_BYTES_MIN: u64 = 16 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -44,7 +45,7 @@ struct Blob {
     bytes: u64,
 }
 
-/// A pack that is being filled.
+/// A pack (one blob that holds many small input files) that is being filled.
 #[derive(Default)]
 struct Pack {
     parts: Vec<Source>,
@@ -155,7 +156,7 @@ pub async fn copy_remote(session: &Session, inputs: &Inputs) -> Result<Vec<Input
         .collect())
 }
 
-/// Returns a manifest that can be validated before any file is read. Its files are empty.
+/// Returns a list of the inputs in which every file is empty, so that a job can be validated before any file is read.
 pub fn manifest_without_blobs(inputs: &Inputs) -> Vec<InputFile> {
     let digest = Digest::of(&[]);
     inputs.files.iter().map(|(path, input)| entry(path, input, digest, Slice::default())).collect()

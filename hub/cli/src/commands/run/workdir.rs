@@ -1,4 +1,5 @@
-//! The local folder that a task's folder stands for: how paths relate to it, and how large it may be.
+//! The local folder that corresponds to a task's working directory: how local paths map into it, and how much of it
+//! `--workdir` may upload.
 
 use crate::arguments::input_filter::absolute;
 use crate::remote::url::is_url;
@@ -10,10 +11,12 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Maximum size and number of the files that travel with a working directory without being named.
+/// Maximum total size and number of the files that `--workdir` uploads, not counting those that are also named with
+/// `--input`.
 const BYTES_MAX: u64 = 1 << 30;
 const FILES_MAX: u64 = 50_000;
-/// Number of parts that are named of a folder that exceeds a limit.
+/// How many of the largest top-level files and folders are named in the error for a working directory that exceeds a
+/// limit.
 const PARTS_MAX: usize = 3;
 
 /// Returns a local path relative to `workdir` or else to the current folder, however either is spelled. Returns `None`
@@ -34,7 +37,8 @@ fn within(folder: &Path, path: &Path) -> Option<String> {
     path.strip_prefix(prefix).ok()?.to_str().map(String::from)
 }
 
-/// Returns an output's path in a spelling that the hub accepts. One outside the folder is left for it to reject.
+/// Converts the value of an `--output` to a path relative to the task's folder, as the hub requires. A path outside
+/// that folder is returned unchanged, so that validation rejects it.
 pub fn output_path(workdir: Option<&Path>, text: &str) -> String {
     let plain = text.strip_prefix("./").unwrap_or(text);
     let is_accepted = check_path(plain.strip_suffix('/').unwrap_or(plain)).is_ok();
@@ -50,7 +54,9 @@ pub fn output_path(workdir: Option<&Path>, text: &str) -> String {
     }
 }
 
-/// Describes where a job's files are on this machine. `folder` is the one that a task's folder stands for.
+/// Returns the paths on this machine that are recorded in a job's spec, so that absolute paths also work in its tasks
+/// and a retry knows where to save files. `folder` is the local folder that corresponds to a task's folder, and `save`
+/// is where the outputs go.
 pub fn client_paths(folder: Option<&Path>, save: Option<&Path>) -> Option<ClientPaths> {
     folder.or(save)?;
     let text =
@@ -59,7 +65,7 @@ pub fn client_paths(folder: Option<&Path>, save: Option<&Path>) -> Option<Client
     if let Some(folder) = folder
         && let Ok(real) = folder.canonicalize()
     {
-        // A shell remembers the links through which it has come here.
+        // `PWD` keeps the symbolic links through which the shell reached this folder, so the folder may have two paths.
         let logical = PathBuf::from(std::env::var_os("PWD").unwrap_or_default()).join(folder);
         let is_alias = logical != real && logical.canonicalize().is_ok_and(|target| target == real);
         let spellings = if is_alias { vec![real, logical] } else { vec![real] };
@@ -103,7 +109,9 @@ fn check_total<'a>(
     let detail = format!("the working directory exceeds {}; its largest parts are {largest}", show(total_max));
     Err(Failure::usage(detail)
         .with_fix("list what tasks do not need in a `.forgeignore`")
-        .with_fix("name what they do need with `--input`, which has no such limit, or read it from a `--volume`")
+        .with_fix(
+            "name large files that tasks need with `--input`, which has no such limit, or read them from a `--volume`",
+        )
         .with_fix("if the agents share this disk, use `--in-place`"))
 }
 

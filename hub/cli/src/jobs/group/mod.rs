@@ -111,7 +111,8 @@ async fn until_finished(session: &Session, id: &str, progress: &mut Progress) ->
     }
 }
 
-/// Returns a list whose only row is the group. Unlike its table, this works for a group of any size.
+/// Fetches a job list whose only row summarises the group. Unlike the group's full table, this works for a group of any
+/// size.
 pub async fn row(client: &Client, id: &str) -> Result<Page<Body<Job>>, Failure> {
     let page = client.list(&format!("/v1/jobs?collapse=true&group={id}"), 1).await?;
     if page.data.is_empty() { Err(Failure::not_found(format!("group {id} not found"))) } else { Ok(page) }
@@ -122,7 +123,8 @@ pub fn describe(row: &Job) -> String {
     output::join(row.collapsed(), "", |(group, summary)| format!("group {} \"{}\" ({summary})", group.id, group.name))
 }
 
-/// Repeats a request until it has covered all jobs of a group.
+/// Repeats a request that changes a group's jobs until the hub reports that it is complete, because one request covers
+/// only a limited number of jobs.
 pub async fn change(client: &Client, request: impl Fn() -> Request) -> Result<(), Failure> {
     while !client.json::<GroupChange>(request()).await?.complete {}
     Ok(())
@@ -160,7 +162,8 @@ async fn post(session: &Session, row: &GroupRow, action: &str, body: &impl Seria
     sent.map_err(|error| Failure::from(error).with_context(&format!("failed to {action} {}", row.job)))
 }
 
-/// Retries the jobs that failed, were cancelled or have been recalled. Each retry takes over its job's row.
+/// Retries the jobs of a group that failed, were cancelled, or whose results were recalled. Each new job replaces the
+/// old one in the group's table.
 pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool, should_wait: bool) -> CommandResult {
     let group = get(&session.client, id).await?;
     let retryable: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();

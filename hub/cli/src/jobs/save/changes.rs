@@ -21,17 +21,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-/// What is known about the changes that are being saved.
+/// The state of saving the files that tasks have changed in their copies of a working directory.
 #[derive(Default)]
 pub struct Changes {
-    /// The hub's decisions, by the path at which each change is saved.
+    /// Whether and where each changed file may be saved, as the hub has decided, by the path at which it is saved.
     pub decided: BTreeMap<String, FileChange>,
-    /// The paths that the job was sent, with their folders. Only links need them.
+    /// The paths of the job's input files and of their parent folders. They are fetched only if the changes include
+    /// symbolic links, to check where those lead.
     pub sent: BTreeSet<String>,
 }
 
 impl Changes {
-    /// Returns whether a path below `root` is a folder with something in it that was not sent.
+    /// Returns whether `path`, below `root`, is a local folder that contains something that was not sent to the job.
     fn omits_part_of(&self, root: &Path, path: &str) -> bool {
         let Ok(entries) = root.join(path).read_dir() else { return false };
         for entry in entries {
@@ -44,7 +45,8 @@ impl Changes {
         false
     }
 
-    /// Returns whether a change is a new link through which a later job could be sent what this one was not.
+    /// Returns whether `link` is a new symbolic link to a local folder that has files which were not sent to this job.
+    /// Saving such a link could make a later job upload those files.
     fn exposes_unsent_files(&self, root: &Path, link: &TaskOutput) -> bool {
         let target = link.entry.target.as_ref().and_then(|target| resolve_link(&link.saved_path, target));
         target.is_some_and(|path| !holds(&root.join(&link.saved_path), &link.entry) && self.omits_part_of(root, &path))
@@ -73,7 +75,7 @@ impl Save {
             let paths = inputs.files.iter().flat_map(|file| parents(&file.path).chain([file.path.as_str()]));
             changes.sent = paths.map(String::from).collect();
         }
-        // Shells run the hidden files of a home directory.
+        // Never allow hidden files in the home directory, because shells run some of them, such as `.bashrc`.
         let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
         self.allows_hidden |= all.own && self.local_path().canonicalize().ok() != home;
 
@@ -90,7 +92,8 @@ impl Save {
         stream::iter(tasks).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
     }
 
-    /// Returns each task's changes, with those whose own path is taken moved into the task's folder.
+    /// Decides where each changed file is saved, records that in `changes`, and returns the files by task. A file that
+    /// would overwrite a local file that it may not replace goes into a subfolder for its task instead.
     fn place(
         &self,
         format: output::Format,
@@ -109,7 +112,7 @@ impl Save {
                 displaced.insert(change.output.saved_path.clone());
             }
             tasks.entry(change.task).or_default().push(change.output.clone());
-            // If two changes have one place, a refusal of either applies to both.
+            // If two changes are to be saved at the same path, a refusal of either applies to both.
             if change.refusal.is_some() || !changes.decided.contains_key(&change.output.saved_path) {
                 changes.decided.insert(change.output.saved_path.clone(), change);
             }
@@ -126,19 +129,23 @@ impl Save {
         if !differing.is_empty() {
             output::note(
                 format,
-                &format!("the tasks wrote different versions, which go to {}", list_paths(&differing, 0)),
+                &format!(
+                    "the tasks wrote different versions of the same files, which go to {}",
+                    list_paths(&differing, 0)
+                ),
             );
         }
         if !displaced.is_empty() {
             let versions = list_paths(&displaced, 0);
             output::warn(&format!(
-                "keeping files that were not sent or have changed since; the job's go to {versions}"
+                "keeping local files that were not sent or have changed since; the job's go to {versions}"
             ));
         }
         tasks
     }
 
-    /// Checks that a change may be saved, or that one could be at the target of a dangling link.
+    /// Fails if a task's changed file may not be saved. `output` can also be the target of a dangling link, which is
+    /// then checked as if the task had written a file there.
     pub(super) fn admit_change(&self, changes: &Changes, task: u32, output: &TaskOutput) -> io::Result<()> {
         let refusal = match changes.decided.get(&output.saved_path) {
             Some(change) => change.refusal.clone(),
@@ -175,7 +182,8 @@ impl Save {
         None
     }
 
-    /// Returns whether a change's place is free, or holds something that it may replace.
+    /// Returns whether a changed file can be saved at its path: nothing is there, or the local file is one that it may
+    /// replace, such as the unchanged version that was sent to the job.
     pub(super) fn has_room(&self, change: &FileChange) -> bool {
         let TaskOutput { entry, saved_path, .. } = &change.output;
         let root = self.local_path();
@@ -204,7 +212,8 @@ fn holds(local: &Path, entry: &FileEntry) -> bool {
     }
 }
 
-/// Keeps a task's links leading to their targets if only one of the two has gone into the task's folder.
+/// Rewrites the targets of a task's symbolic links so that they still lead to the same files, where either the link or
+/// its target is saved in the task's subfolder instead of at its original path.
 fn retarget_links(changes: &mut [TaskOutput]) {
     let moved = changes.iter().filter(|change| change.folder().is_some());
     let moved: BTreeMap<String, String> =

@@ -1,4 +1,5 @@
-//! Saves what each attempt at a task has produced, so that the copies can be compared.
+//! Saves the files and stdout of each attempt at a task, so that the user can compare what different machines have
+//! produced.
 
 use super::{Existing, Save};
 use crate::jobs::tasks::LogReader;
@@ -36,7 +37,7 @@ pub async fn save(session: &Session, job: &str, number: u32, folder: &Path) -> C
         );
     }
     logs.finish(job).await?;
-    logs.warn_if_empty("the task has no result, or its job withholds it");
+    logs.warn_if_empty("the task has no result, or its job withholds it until verification");
     Ok(0)
 }
 

@@ -87,7 +87,8 @@ impl<'a> Links<'a> {
         }
     }
 
-    /// Creates a link, which neither replaces another output nor can be replaced by one.
+    /// Creates a symbolic link. It never replaces another output of this save, and is recorded so that no later output
+    /// replaces it.
     fn add(&self, link: &TaskOutput, target: &str) -> io::Result<()> {
         let save = self.save;
         let path = &link.saved_path;
@@ -108,7 +109,9 @@ impl<'a> Links<'a> {
         Ok(())
     }
 
-    /// Returns whether a link may be created: it is there already, or leads to an output or into the working directory.
+    /// Returns whether a task's symbolic link may be created. That is so if the link already exists locally, or if its
+    /// target is an output, a file that was sent with the working directory, or a missing file that would be allowed as
+    /// an output.
     fn is_safe(&self, link: &str, target: &str) -> bool {
         let Some(path) = resolve_link(link, target) else { return false };
         if path.is_empty() {

@@ -64,11 +64,13 @@ pub struct Save {
     declared: Option<Vec<Pattern>>,
     /// Set if the job has a working directory.
     changes: Option<Changes>,
-    /// Whether undeclared, hidden names may be saved at the top: the folder was empty, or the user's own job ran in it.
+    /// Whether hidden files and folders, whose names start with a dot, may be saved at the top level without being
+    /// declared as outputs. That is allowed if the folder was empty, or for the changes that the user's own job made to
+    /// its working directory.
     allows_hidden: bool,
     started: SystemTime,
     tally: Mutex<Tally>,
-    /// Limits the open files of all tasks together.
+    /// Limits the number of concurrent downloads, and so of open files, across all tasks.
     downloads: tokio::sync::Semaphore,
 }
 
@@ -108,11 +110,11 @@ impl Save {
         self.bucket.as_ref().map_or(&self.path, |(_, temporary)| temporary.path())
     }
 
-    /// Warns if no file has been saved, and returns whether that is so.
+    /// Warns, with `reason`, if no file has been saved. Returns `true` if it has warned.
     pub fn warn_if_empty(&self, reason: &str) -> bool {
         let tally = self.tally();
         if tally.saved.is_empty() {
-            let reason = if tally.protected.is_empty() { reason } else { "all were left out" };
+            let reason = if tally.protected.is_empty() { reason } else { "all were left out for safety" };
             output::warn(&format!("no files were saved to {}: {reason}", self.path.display()));
         }
         tally.saved.is_empty()
@@ -131,7 +133,8 @@ impl Save {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports a file if it was not saved.
+    /// Takes the outcome of saving the file `name`. If that failed, the file is counted as not saved and the user is
+    /// warned.
     fn note(&self, name: &str, saved: io::Result<()>) {
         saved.unwrap_or_else(|error| self.tally().skip(name, &self.path, &error));
     }
@@ -171,7 +174,8 @@ impl Save {
         self.add_files(session, &format!("/v1/jobs/{job}/tasks/{}", task.task), "", task.task, &task.outputs).await
     }
 
-    /// Fetches a task again if a list has omitted its outputs. If they are lost, it reports that and the task has none.
+    /// Returns the task with all of its outputs, fetching it again if a task list has left some out. If the cluster has
+    /// lost the list of outputs, this warns and returns the task without any.
     async fn with_all_outputs(&self, session: &Session, job: &str, task: Task) -> Result<Task, Failure> {
         if task.outputs.len() >= task.output_count as usize {
             return Ok(task);
@@ -239,9 +243,11 @@ impl Save {
         Ok(())
     }
 
-    /// Saves the files whose contents `url` serves one after another from `offset`, except those that it does not `admit`.
+    /// Downloads and saves `files`, whose contents `url` serves one after another, starting at `offset`. Files that
+    /// `admit` rejects are skipped.
     ///
-    /// If the download ends at a lost file, this returns the remaining ones, which have to be tried one by one.
+    /// If the download stops at a file that the cluster has lost, this returns the remaining files, which have to be
+    /// tried one by one.
     async fn download<'f>(
         &self,
         session: &Session,

@@ -5,8 +5,8 @@ use forge_api::task::TaskOutput;
 use forge_tasks::command::Pattern;
 use std::io;
 
-/// Why an output is skipped: in its location, a file could be run as the user. This is only a warning, since a task may
-/// well have cloned a repository.
+/// Why an output is not saved for safety: a file in that place, such as a Git hook, could later be run as the user.
+/// This is only a warning and not an error, since a task may well have cloned a repository.
 #[derive(Debug, thiserror::Error)]
 pub enum Protected {
     #[error("not saving `{0}` (hidden); to save it, choose an empty folder")]
@@ -17,7 +17,9 @@ pub enum Protected {
     Unnamed(String, String),
 }
 
-/// Checks that the hub's name for an output is one that the user can expect.
+/// Fails if a task's output may not be saved at the path that the hub gives for it. The path must be the output's own,
+/// possibly in its task's subfolder. It must match the `declared` patterns, if there are any, and hidden or version
+/// control files need a pattern that names them.
 pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
     let is_declared =
         declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.entry.path)));

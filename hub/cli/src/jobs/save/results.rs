@@ -17,7 +17,7 @@ use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// What a job that has succeeded leaves to save.
+/// The result document and the output files of a job that has succeeded, which are to be saved.
 struct Outputs {
     job: JobId,
     document: Vec<u8>,

@@ -29,7 +29,8 @@ pub struct Tally {
     /// The paths of the saved links.
     pub links: HashSet<String>,
     pub bytes: u64,
-    /// The code that has been created or changed, and the other files that have been replaced with different ones.
+    /// The paths of the code files that have been created or changed. `replaced` has the other files that have been
+    /// overwritten with different contents.
     code: BTreeSet<String>,
     replaced: BTreeSet<String>,
     pub skipped: u64,
@@ -39,7 +40,8 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts a file that was not saved, and warns about the first few. Protected files do not count.
+    /// Counts a file that was not saved, and warns about the first few. A file that was left out for safety (see
+    /// `Protected`) gets a warning, but is not counted as a failure.
     pub fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
         if let Some(Protected::Hidden(path) | Protected::Hooks(path) | Protected::Unnamed(path, _)) =
             error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
@@ -102,7 +104,8 @@ impl Tally {
         }
     }
 
-    /// Names what has been replaced, and all of the code, so that a machine cannot hide one file among many.
+    /// Tells the user which files have been replaced, and which code files are new or changed. The list of code is
+    /// never abbreviated, so that a malicious agent cannot hide one file among many.
     pub fn report(&mut self) {
         if !self.replaced.is_empty() {
             output::tell(&format!("replaced {}", output::list_paths(&self.replaced, 0)));
@@ -122,7 +125,8 @@ impl Tally {
 }
 
 impl Drop for Tally {
-    /// Reports on a save that has failed midway, which a machine can bring about.
+    /// Reports the replaced files and the changed code even if saving has failed midway, because a malicious agent
+    /// could cause such a failure to avoid the report.
     fn drop(&mut self) {
         self.report();
     }

@@ -1,6 +1,7 @@
-//! Fills a new folder with one task's whole tree, under the paths that the task uses.
+//! Fills a new folder with all inputs or all outputs of one task, under the paths that the task uses. `forge job
+//! reproduce` uses this.
 //!
-//! Such a folder has none of the user's files, so it is enough for a link to stay inside it.
+//! Such a folder has none of the user's files, so a symbolic link is safe as long as it stays inside the folder.
 
 use super::folder::OnConflict;
 use super::{Protected, Save};
@@ -27,7 +28,7 @@ impl Save {
     /// Saves entries whose contents `url` serves one after another.
     pub async fn download_tree(&self, session: &Session, url: &str, entries: Vec<FileEntry>) -> Result<(), Failure> {
         let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
-        // These are a task's inputs, so their code is no machine's work, and is not reported.
+        // These are a task's inputs, which no agent has written, so code among them is not reported.
         let as_output = |entry: FileEntry| TaskOutput { saved_path: entry.path.clone(), code: false, entry };
         let files = Vec::from_iter(files.into_iter().map(as_output));
         let files = Vec::from_iter(&files);

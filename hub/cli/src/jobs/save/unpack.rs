@@ -1,4 +1,5 @@
-//! Splits a download into its files. Each gets its name only once it has matched its digest.
+//! Splits a download that contains several files, one after another, into those files. Each is written under a
+//! temporary name, and renamed only once its digest has been verified.
 
 use super::folder::{OnConflict, Staged};
 use super::tally::Effect;
@@ -9,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
-/// Says why a file must not be saved.
+/// A check that returns an error, with the reason, if an output must not be saved.
 pub type Admit<'a> = dyn Fn(&TaskOutput) -> io::Result<()> + Sync + 'a;
 
 pub struct Unpacker<'a> {

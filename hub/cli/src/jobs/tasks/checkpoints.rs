@@ -54,14 +54,15 @@ pub(super) async fn describe(session: &Session, job: &Job) -> Result<Vec<String>
     Ok(lines)
 }
 
-/// Warns that `--reuse` starts over, if one of the first tasks that failed or were cancelled has a checkpoint.
+/// Warns that `--reuse` does not resume from checkpoints, if a failed or cancelled task of the job `id` has one. Only
+/// the first page of such tasks is checked.
 pub async fn warn_if_passed_over(session: &Session, id: &str) -> Result<(), Failure> {
     for state in [TaskState::Failed, TaskState::Cancelled] {
         let tasks: Vec<Task> = Pages::new(id, Some(state)).next(&session.client).await?.unwrap_or_default();
         if tasks.iter().any(|task| task.checkpoint.is_some()) {
             output::warn(&format!(
-                "`--reuse` takes no checkpoints, so the unfinished tasks of {id} start over; \
-                 to resume them instead: forge job retry {id} --failed"
+                "`--reuse` takes no checkpoints from the earlier job, so the unfinished tasks of {id} start over; to \
+                 resume them instead: forge job retry {id} --failed"
             ));
             break;
         }

@@ -24,7 +24,8 @@ const EXAMPLES_MAX: usize = 5;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 3;
 
-/// Prints the counts and the diagnosis to stderr, below a table of tasks. JSON gets only doubts and losses.
+/// Prints a job's task counts, its failures and what to do about them to stderr, below the table of its tasks. With
+/// JSON output, it prints only warnings: doubts about verification, and files that were discarded.
 pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     verification::print(session.global.format, job);
     if session.global.format.is_json() {
@@ -125,8 +126,8 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         help.push(retry.for_cli());
         if groups.iter().any(is_program_error) {
             help.push(match command_output::python_spec(job) {
-                Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
-                None => "add `--input FILE` for each file that you have changed since".into(),
+                Some(_) => "a retry calls the same code; after a change, submit it again from Python".into(),
+                None => "add `--input FILE` to the retry for each file that you have changed since".into(),
             });
         }
     }
@@ -173,7 +174,8 @@ async fn agent_errors(
     Ok(lines)
 }
 
-/// Quotes the last few lines that are not blank of a log of `bytes`, to go below a failure's `detail`.
+/// Returns the last few non-blank lines of a log that is `bytes` long, formatted as a quotation to go below a failure's
+/// `detail`.
 async fn excerpt(session: &Session, mut log: LogReader, bytes: u64, detail: &str) -> Result<Vec<String>, Failure> {
     if bytes == 0 {
         return Ok(Vec::new());

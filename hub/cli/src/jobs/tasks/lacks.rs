@@ -1,4 +1,5 @@
-//! Guesses from a failed task's error what it lacked that its user has: the network, a file, a package or a variable.
+//! Guesses from a failed task's error output whether it needed something that the user has locally but did not give it:
+//! the network, a file, a package or an environment variable.
 //!
 //! A guess can be wrong, so it only ever explains a failure. It never rejects a command or warns about one.
 
@@ -24,8 +25,9 @@ const NO_VARIABLE: &[&str] = &["keyerror", "unbound variable", "not set", "envir
 /// The characters that surround a name in an error message, apart from spaces.
 const DELIMITERS: [char; 10] = ['\'', '"', '`', '‘', '’', ':', ',', '(', ')', '$'];
 
-/// Returns at most one hint for each kind of thing that these failed tasks of a command lacked. Failed requests are
-/// ignored, so that they cannot hide the tasks' own failure.
+/// Returns hints about what the failed tasks of a command seem to have been missing: at most one each for the network,
+/// a Python module, a file and an environment variable. Failed requests are ignored, so that they cannot hide the
+/// tasks' own failure.
 pub async fn hints(session: &Session, job: &Job, failed: &[Task]) -> Vec<String> {
     let Some(spec) = command_output::spec(job) else { return Vec::new() };
     if failed.is_empty() {
@@ -74,7 +76,8 @@ impl Evidence {
         self.errors.lines().rev().filter(has_phrase).collect()
     }
 
-    /// Returns the quotations and words of the lines that contain one of `phrases`.
+    /// Returns the possible names of files or variables in the error lines that contain one of `phrases`: each quoted
+    /// string, and each word.
     fn names_near(&self, phrases: &[&str]) -> Vec<&str> {
         let mut names = Vec::new();
         for line in self.lines_with(phrases) {

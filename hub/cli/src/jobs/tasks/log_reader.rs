@@ -16,13 +16,13 @@ pub struct LogReader {
 #[derive(Default)]
 pub struct Part {
     pub bytes: Vec<u8>,
-    /// How many bytes before these were not kept.
+    /// How many bytes of the stream just before `bytes` were dropped, because the log exceeded its size limit.
     pub omitted_bytes: u64,
     /// Whether these are the first bytes of a new attempt.
     pub is_restart: bool,
     /// Whether more can be read at once.
     pub has_more: bool,
-    /// Whether nothing will ever follow.
+    /// Whether the stream has ended, so that no more bytes will ever follow.
     pub is_complete: bool,
     /// How much the program is known to have written.
     pub written_bytes: u64,
@@ -37,7 +37,7 @@ impl LogReader {
         }
     }
 
-    /// Reads this attempt in place of the latest.
+    /// Makes the reader read the log of this attempt, instead of the task's latest attempt.
     pub fn pin(&mut self, attempt: u16) {
         self.path += &format!("&of_attempt={attempt}");
     }

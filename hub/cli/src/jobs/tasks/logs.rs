@@ -93,7 +93,8 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
             format!("the logs of {} are incomplete, because they exceeded their limit", job.id),
         );
         return Err(failure.with_fix(
-            "run it with `--stdout FILE`, which keeps everything, or with a higher `--set log_limit_bytes=SIZE`",
+            "run the job again with `--stdout FILE`, which keeps everything, or with a higher `--set \
+             log_limit_bytes=SIZE`",
         ));
     }
     Ok(0)
@@ -107,7 +108,7 @@ enum Style {
     Json(JsonList),
 }
 
-/// The position in both streams of a task.
+/// How far a task's stdout and stderr have been read and printed.
 struct TaskLog {
     task: u32,
     /// The task's number and parameters.
@@ -318,7 +319,8 @@ impl Printer<'_> {
         }
     }
 
-    /// Prints something that forge has to say about a task.
+    /// Prints a message from `forge` itself about a task, such as that its log was truncated, marked so that it is not
+    /// mistaken for the task's output.
     fn notice(&mut self, log: &TaskLog, text: &str) {
         self.is_empty = false;
         match &mut self.style {

@@ -1,4 +1,5 @@
-//! The work that a job has not kept, and where to find what it has.
+//! Warnings about what a job has not delivered: files that were discarded, checkpoints that were lost, and unverified
+//! outputs that are withheld.
 
 use super::rows;
 use crate::session::Session;
@@ -37,7 +38,7 @@ pub fn warn(job: &Job) {
     }
 }
 
-/// Says how to get the files of a task that has failed, if they are withheld.
+/// Returns a hint on how to download a failed task's files, if the hub withholds them because they are unverified.
 pub fn withheld_files(id: &str, task: &Task) -> Option<String> {
     if !task.outputs_withheld {
         return None;

@@ -40,7 +40,10 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
             if command_output::has_workdir(job) {
                 // `forge run` saves by itself, so even a script's log has to say that this command does not.
                 let command = format!("forge job result {} --save .", job.id);
-                output::note(format, &format!("to get its files, go to the working directory and run `{command}`"));
+                output::note(
+                    format,
+                    &format!("to get the job's files, go to the working directory and run `{command}`"),
+                );
             } else if has_outputs(job) && job.tasks().is_some_and(|tasks| tasks.succeeded > 0) {
                 output::note(format, &how_to_download(job));
             } else {
@@ -123,7 +126,8 @@ async fn conclude(session: &Session, job: &Job, save: &Save, reason_if_empty: &s
     Ok(())
 }
 
-/// Explains why saving the outputs of the tasks in `state` would yield no files. It does not check that this is so.
+/// Returns the most likely reason why the job's tasks in `state` have no files to save. The caller shows it only if no
+/// file was saved.
 fn why_no_files(job: &Job, state: TaskState) -> String {
     let id = &job.id;
     let tasks = job.tasks().unwrap_or_default();
@@ -131,9 +135,12 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
     if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
         format!("the results of {id} have not been verified")
     } else if job.verification.is_some() && tasks.failed > 0 && (count == 0 || state == TaskState::Failed) {
-        "the failed tasks of a verified job deliver none".into()
+        "the failed tasks of a verified job deliver none of their files".into()
     } else if count == 0 && tasks.failed > 0 {
-        format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
+        format!(
+            "no task of {id} has succeeded; for the files of the failed tasks, run `forge job result {id} --failed \
+             --save DIR`"
+        )
     } else if count == 0 {
         format!("no task of {id} has {state}{}", if job.state.is_final() { "" } else { " yet" })
     } else if state == TaskState::Succeeded && job.kind == forge_tasks::command::KIND && !has_outputs(job) {

@@ -20,7 +20,7 @@ pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure>
     if count == 0 {
         return Ok(Vec::new());
     }
-    // The local state is enough, because these figures are only a snapshot.
+    // The node's own, possibly stale, state is good enough, because these figures change all the time anyway.
     let path = format!("/v1/jobs/{id}/tasks?state=running&limit={TASKS_MAX}&consistency=local");
     let page: Page<Task> = session.client.json(Request::get(path)).await?;
     let mut lines = Vec::from_iter(page.data.iter().map(line));

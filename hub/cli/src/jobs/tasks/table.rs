@@ -59,7 +59,7 @@ pub async fn print(session: &Session, job: &Job, scope: TaskScope) -> Result<(),
         rows_with_unshown_fields +=
             tasks.iter().filter(|task| task.fields.keys().any(|name| !field_names.contains(name))).count();
         if has_workdir {
-            // Such results come back to the paths at which they were written.
+            // The files of a job with a working directory are saved at the paths at which they were written.
             for file in tasks.iter_mut().flat_map(|task| &mut task.outputs) {
                 file.saved_path.clone_from(&file.entry.path);
             }
@@ -80,7 +80,7 @@ pub async fn print(session: &Session, job: &Job, scope: TaskScope) -> Result<(),
     if has_stdout && job.kind == forge_tasks::python::KIND {
         output::hint(format, &format!("see what the function has printed with `forge logs {id}`"));
     } else if has_stdout && field_names.is_empty() {
-        let columns = "to get columns, make its last line a JSON object";
+        let columns = "to get columns in this table, make its last line a JSON object";
         output::hint(format, &format!("see the program's output with `forge logs {id}`; {columns}"));
     }
     Ok(())

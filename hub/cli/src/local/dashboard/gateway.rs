@@ -14,9 +14,9 @@ use forge_event::Digest;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The start of the link that lets a browser in. The secret follows.
+/// The path prefix of the link with which a browser gains access to the local dashboard. The secret follows it.
 const ENTRY: &str = "/open/";
-/// The start of the gateway's cookie. The secret follows.
+/// The name of the cookie that a browser must present to the gateway, with its `=`. The cookie's value is the secret.
 const COOKIE: &str = "forge-gateway=";
 /// Headers that describe one connection or one origin, and are not passed on.
 const NOT_RELAYED: [&str; 8] =
@@ -129,8 +129,9 @@ fn refresh_to(url: &str) -> Response {
 fn local_cookie(cookie: &str) -> String {
     // Drop the `Secure` attribute, because not every browser counts loopback as secure.
     let plain = cookie.trim_end_matches("; Secure");
-    // Only settings such as the theme have a lifetime, and should outlast this gateway's host name. A session's cookie
-    // must stay with that name, because anyone can serve a page under the domain.
+    // Only cookies for settings, such as the theme, have a `Max-Age`. They are set for the whole domain, so that they
+    // outlast this gateway's random host name. A session's cookie must stay with that host name, because anyone can
+    // serve a page under the domain.
     if plain.contains("; Max-Age=") { format!("{plain}; Domain={DOMAIN}") } else { plain.into() }
 }
 

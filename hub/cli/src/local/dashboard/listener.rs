@@ -1,6 +1,6 @@
 //! A loopback listener that is closed to the machine's other users.
 //!
-//! A secret alone is not enough: other users can read the browser's command line.
+//! The secret link alone is not enough, because other users can read it in the browser's command line.
 
 use crate::terminal::output;
 use axum::serve::Listener;
@@ -44,7 +44,9 @@ impl Listener for OwnConnections {
             }
             if !self.has_warned {
                 self.has_warned = true;
-                output::warn("refused a connection that could not be traced to your account on this machine");
+                output::warn(
+                    "the dashboard refused a connection that could not be traced to your account on this machine",
+                );
             }
         }
     }

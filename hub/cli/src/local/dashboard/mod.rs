@@ -21,7 +21,9 @@ impl LocalDashboard {
     /// # Errors
     /// Fails if the port is taken or the key is malformed.
     pub async fn bind(client: Client, key: &str, port: u16, page: Option<String>) -> Result<LocalDashboard> {
-        let listener = OwnConnections::bind(port).await.context("cannot listen; choose another `--port`")?;
+        let listener = OwnConnections::bind(port)
+            .await
+            .context("cannot listen on the dashboard's local port; choose another `--port`")?;
         let gateway = Gateway::new(client, key, listener.address, page)?;
         Ok(LocalDashboard { listener, gateway })
     }

@@ -20,7 +20,7 @@ pub struct Failed {
     pub detail: String,
 }
 
-/// Returns [`Failed`] unless `holds`.
+/// Returns a [`Failed`] error with the name `check` and this `detail`, unless the condition `holds`.
 pub fn expect(holds: bool, check: &'static str, detail: String) -> Result<(), Failed> {
     if holds { Ok(()) } else { Err(Failed { check, detail }) }
 }

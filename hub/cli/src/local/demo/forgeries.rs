@@ -39,7 +39,8 @@ pub fn raise_credit(batches: &mut Vec<EventBatch>) -> Option<()> {
     })
 }
 
-/// Makes the agents' results look like the price of another option.
+/// Forges the log by raising the option's strike price in the job's spec, so that the agents' results appear to be the
+/// price of another option. Returns `None` if the log has no job.
 #[allow(clippy::ptr_arg, reason = "all forgeries have one signature")]
 pub fn raise_strike(batches: &mut Vec<EventBatch>) -> Option<()> {
     batches.iter_mut().flat_map(|batch| &mut batch.facts).find_map(|fact| {

@@ -1,4 +1,4 @@
-//! `forge demo --keep`: the story's cluster, left running for the user to explore.
+//! `forge demo --keep`: leaves the demo's cluster running for the user to explore.
 
 use super::narrator::Narrator;
 use super::samples;
@@ -16,11 +16,11 @@ use tempfile::NamedTempFile;
 pub struct KeptCluster {
     cluster: LocalCluster,
     dashboard: LocalDashboard,
-    /// Deleted when the demo ends.
+    /// The shell script that exports the cluster's URL, key and CA certificate. It is deleted when the demo ends.
     environment: NamedTempFile,
 }
 
-/// The ways into a kept cluster.
+/// How the user can reach the cluster that `forge demo --keep` leaves running.
 #[derive(Serialize)]
 pub struct Access {
     /// The link that opens the dashboard.
@@ -29,7 +29,8 @@ pub struct Access {
     pub environment: String,
 }
 
-/// Restarts the node that the story has killed, and runs a job of each other built-in kind.
+/// Prepares the demo's cluster for `--keep`: restarts the node that the demo has killed, and runs a job of each other
+/// built-in kind.
 ///
 /// # Errors
 /// Fails if the node does not start, or a job does not succeed.

@@ -44,7 +44,7 @@ pub struct DemoOptions {
     /// Keep the cluster running until Ctrl-C, with a job of each built-in kind, and print a link to its dashboard
     #[arg(long, conflicts_with_all = ["fault", "command"])]
     pub keep: bool,
-    /// Number of simulated price paths
+    /// Number of price paths that the demo's Monte Carlo job simulates
     #[arg(long, default_value_t = 400_000_000)]
     pub samples: u64,
     /// Inject a fault, to show that the demo detects it
@@ -56,7 +56,7 @@ pub struct DemoOptions {
     /// Files or folders that COMMAND reads
     #[arg(long, value_name = "PATH[=NAME]", num_args = 1.., requires = "command")]
     pub input: Vec<String>,
-    /// A file, folder or glob that COMMAND writes, to be compared as well
+    /// A file, folder or glob that COMMAND writes, to be verified along with its stdout
     #[arg(long, value_name = "PATH", requires = "command")]
     pub output: Vec<String>,
     /// Your own deterministic program, to verify on a fleet with a dishonest agent

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Stdio;
 use tokio::process::Command;
 
-/// Two honest agents are the fewest that can outvote a third.
+/// The number of honest agents in the demo. Two is the minimum that can form a majority against the dishonest one.
 const HONEST_AGENT_COUNT: usize = 2;
 
 /// What `-o json` reports.
@@ -24,7 +24,8 @@ pub struct Figures {
     kind: &'static str,
     tasks: u64,
     digest: String,
-    /// Whether the dishonest agent was outvoted. It is not if the job was too small for it to get a task.
+    /// Whether the other agents' results contradicted the dishonest agent's. It is `false` if the job was too small for
+    /// that agent to get a task.
     caught: bool,
 }
 

@@ -84,8 +84,8 @@ async fn run_in(directory: &Path, options: &DemoOptions, format: Format) -> Resu
     Ok(0)
 }
 
-/// Resolves on Ctrl-C, on SIGTERM, or when the terminal is closed. Nodes and agents ignore the last of these, and
-/// would otherwise outlive the demo.
+/// Resolves on Ctrl-C, on SIGTERM, or on SIGHUP when the terminal is closed. Nodes and agents do not exit on SIGHUP, so
+/// the demo has to stop them, or they would outlive it.
 fn stop_request() -> Result<impl Future<Output = ()>> {
     let shutdown = signal::shutdown()?;
     let mut hangups = signal::hangups()?;
@@ -97,7 +97,7 @@ fn stop_request() -> Result<impl Future<Output = ()>> {
     })
 }
 
-/// Tells the story and its outcome. Returns its cluster if that is to be kept.
+/// Runs the standard demo, and prints its outcome. With `--keep`, returns the cluster, which is still running.
 async fn tell_story(
     directory: &Path,
     options: &DemoOptions,

@@ -35,7 +35,7 @@ const REFERENCE_AGENT_COUNT: usize = 2;
 /// How far the simulated price may be from the exact one.
 const STANDARD_ERRORS_MAX: f64 = 4.0;
 
-/// The part that an agent plays.
+/// The role of an agent in the demo. An anchor is an agent whose results the hub trusts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
     Anchor,
@@ -66,7 +66,8 @@ pub struct Figures {
     cost: String,
     providers: Vec<ProviderSummary>,
     events: u64,
-    /// The decisions that the audit has derived again, all of which equal those in the log.
+    /// The number of decisions that the audit has derived again from the log's facts. All of them equal the decisions
+    /// in the log.
     rederived: u64,
     ledger_sum: String,
     pub seconds: f64,
@@ -94,7 +95,7 @@ struct Story<'a> {
     figures: Figures,
 }
 
-/// Tells the story. Returns its figures and, with `--keep`, its cluster.
+/// Runs and narrates all steps of the demo. Returns the figures for `-o json` and, with `--keep`, the running cluster.
 ///
 /// # Errors
 /// Returns [`Failed`] if a check fails.
@@ -116,7 +117,7 @@ pub async fn tell(
     story.pay_providers(&client).await?;
     let result = download(&client, &id).await?;
     let evidence = collect_evidence(&cluster, &id, directory).await?;
-    // The remaining steps need the cluster no more.
+    // The remaining steps do not need the cluster.
     let kept_cluster = if options.keep {
         Some(cluster)
     } else {
@@ -208,7 +209,8 @@ impl Story<'_> {
             self.narrator.say(&format!("But the job was too small for {id} to return a result."));
             return Ok(());
         }
-        // Proof takes a third agent, and a small job can end while the others are still looking for the new leader.
+        // Proving an agent wrong takes a third agent, and a small job can end while the others are still looking for
+        // the new leader.
         if agent.trust_level == TrustLevel::Quarantined {
             self.figures.caught = true;
             self.narrator

@@ -1,6 +1,6 @@
-//! An engine is three shell commands, which start, list and cancel machines.
+//! A pool's engine: the three shell commands that start, list and cancel machines on a system such as Slurm.
 //!
-//! Values reach them as variables and arguments, so nothing has to be quoted.
+//! Values reach the commands as environment variables and arguments, so nothing has to be quoted.
 
 use crate::terminal::fail::Failure;
 use forge_api::pool::{ListedMachine, MachineStart};
@@ -21,14 +21,15 @@ const BUILT_IN: [(&str, &str); 3] = [
     ("ssh", include_str!("engines/ssh.toml")),
 ];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
-/// The default time between two listings, which spares a batch system that others use too.
+/// The default time between two runs of the `list` command. It is long, to limit the load on a shared batch system.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 /// How much of the end of a command's stderr is read.
 const STDERR_BYTES_MAX: u64 = 64 << 10;
-/// How much of the end of an error or a note is reported.
+/// Maximum length of an engine's error message, or of its note about a machine. Of a longer text, the end is kept.
 const MESSAGE_BYTES_MAX: usize = 800;
-/// The variables that commands do not inherit. Batch systems copy the environment to the machines.
+/// Environment variables that are hidden from the engine's commands. Most hold secrets, and batch systems copy the
+/// environment to the machines that they start.
 const PRIVATE_VARIABLES: [&str; 6] = [
     "FORGE_KEY",
     "FORGE_CLUSTER_SECRET",
@@ -38,7 +39,7 @@ const PRIVATE_VARIABLES: [&str; 6] = [
     "NOTIFY_SOCKET",
 ];
 
-/// The contents of an engine's file.
+/// The shell commands that start, list and cancel a pool's machines, as read from an engine's TOML file.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Templates {
@@ -54,7 +55,7 @@ impl Templates {
         BUILT_IN.iter().any(|(known, _)| *known == name)
     }
 
-    /// Returns the time between two listings, unless the pool sets another.
+    /// Returns how often to list the pool's machines if `--poll-interval` is not given.
     pub fn poll_interval(&self) -> Duration {
         self.poll_interval_s.map_or(POLL_INTERVAL, Duration::from_secs)
     }
@@ -96,7 +97,7 @@ pub enum EngineError {
     ListingTooLong,
 }
 
-/// An engine with the settings of one pool.
+/// The commands that start, list and cancel the machines of one pool, together with that pool's settings for them.
 #[derive(Debug)]
 pub struct Engine {
     pub templates: Templates,
@@ -113,7 +114,8 @@ impl Engine {
     /// Runs the `start` command with the agent's script on its stdin. The token is removed from its error output.
     pub async fn start(&self, machine: &MachineStart) -> Result<(), EngineError> {
         let token = forge_api::readable::shell_word(&machine.token);
-        // The time is a variable and not an option, which an agent of another release might reject.
+        // Pass the request time in an environment variable, because an agent of another release might reject an unknown
+        // option.
         let now = humantime::format_rfc3339_seconds(SystemTime::now());
         let script =
             format!("#!/bin/sh\nexport FORGE_AGENT_TOKEN={token} POOL_REQUESTED_AT={now}\n{}\n", self.agent_script);

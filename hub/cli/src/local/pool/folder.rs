@@ -30,10 +30,13 @@ impl Folder {
         let lock = lock.with_context(|| format!("writing to {}", path.display()))?;
         match lock.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::Error(error)) => tracing::warn!(%error, "cannot check that this pool runs only once"),
+            Err(TryLockError::Error(error)) => {
+                tracing::warn!(%error, "cannot lock the pool's folder, so a second process running this pool would not \
+                    be detected")
+            }
             Err(TryLockError::WouldBlock) => {
                 return Err(Failure::new(CONFLICT, "pool_running", "another process is running this pool")
-                    .with_fix("stop that one first, or add a second pool with `--name NAME`"));
+                    .with_fix("stop that process first, or add a second pool with `--name NAME`"));
             }
         }
         Ok(Folder { path, _lock: lock })

@@ -1,4 +1,5 @@
-//! The loop of `forge pool run`: list the engine's machines, report them, and do what the hub orders.
+//! The loop of `forge pool run`, which starts machines on demand. It lists the machines that exist in a system such as
+//! Slurm (the engine), reports them to the hub, and starts or cancels machines as the hub orders.
 //!
 //! The hub decides everything and the engine knows what exists, so this process can be killed at any moment.
 
@@ -23,12 +24,13 @@ use tokio::time::{Instant, sleep};
 
 /// How many of an engine's commands run at once. By default, sshd refuses more than ten logins at a time.
 const COMMANDS_MAX: usize = 8;
-/// A machine has failed if its engine takes longer than this to list it.
+/// A requested machine counts as failed if the engine's `list` command has not shown it within this time.
 const LISTING_DELAY_MAX: Duration = Duration::from_secs(20);
 /// The pause after a poll has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-const NEVER_LISTED: &str = "a machine ended at once, or `list` never printed a line that starts with its name";
+const NEVER_LISTED: &str = "a requested machine was never listed: either it ended at once, or the engine's `list` \
+    command never printed a line that starts with its name";
 
 /// Runs a pool until SIGTERM or Ctrl-C, and then cancels its pending machines.
 ///
@@ -89,7 +91,8 @@ async fn poll(client: &Client, report: &PoolReport) -> Result<PoolOrders, Failur
     Ok(orders)
 }
 
-/// Returns whether the machines to `start` have new names with the pool's tag, and keep it within its maximum.
+/// Checks the hub's order to `start` machines. Returns `true` if every name is an unused one of the form `TAG-NUMBER`,
+/// and the pool would have at most `machines_max` machines, including those already `listed`.
 fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str, machines_max: u32) -> bool {
     // Without a listing, the number of machines is unknown, so none may start.
     let Some(listed) = listed else { return start.is_empty() };
@@ -105,7 +108,8 @@ fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str
 struct Pool<'a> {
     client: &'a Client,
     engine: Engine,
-    /// The pool's settings, and the latest listing, updated with the starts and cancellations since.
+    /// What is sent to the hub at each poll: the pool's settings, and the latest list of its machines, updated with the
+    /// starts and cancellations since that list was made.
     report: PoolReport,
     tag: String,
     folder: Folder,
@@ -152,7 +156,8 @@ impl Pool<'_> {
             if is_listing_due || self.cancel_error.is_none() {
                 self.cancel(&orders.cancel).await;
             }
-            // A machine whose agent has connected may end between two listings, which is no failure.
+            // Stop waiting for machines to be listed once the hub has none pending. A machine whose agent has connected
+            // may start and end between two listings, which is not a failure.
             if orders.pool.pending == 0 && self.cancel_error.is_none() {
                 self.unlisted.clear();
             }
@@ -164,7 +169,8 @@ impl Pool<'_> {
         }
     }
 
-    /// Reports a maximum of zero machines, and cancels those that the hub then names.
+    /// Winds the pool down: reports a maximum of zero machines, and cancels the machines that the hub names in
+    /// response.
     async fn stop(&mut self) -> Result<(), Failure> {
         self.report.max = 0;
         self.list().await;
@@ -299,7 +305,8 @@ impl Pool<'_> {
     }
 }
 
-/// Describes a machine that the engine has accepted but not listed yet. The hub gives up on one that is not reported.
+/// Returns the report entry for a machine that has been requested, but that the engine does not list yet. It has to be
+/// reported, or the hub would give up on the machine.
 fn requested(name: &str) -> ListedMachine {
     ListedMachine { name: name.into(), note: None, failed: false }
 }

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A user service of this host, which need not be installed.
 pub struct Service {
-    /// The unit's name, which includes the host's because several may share a home directory.
+    /// The systemd unit's name. It includes the host name, because several hosts may share a home directory.
     pub name: String,
     unit_file: PathBuf,
     /// The service's environment file. It may hold secrets, so it is stored next to the contexts, which no task can
@@ -137,7 +137,8 @@ pub fn enable_linger() -> Result<(), Failure> {
     if !Path::new("/run/systemd/system").exists() {
         return Err(Failure::new(OTHER, "no_systemd", "cannot install a service: this machine does not run systemd")
             .with_fix(
-                "have its own service manager, or tmux, run `forge hub start`, `forge agent run` or `forge pool run`",
+                "run `forge hub start`, `forge agent run` or `forge pool run` under another service manager, or in \
+                 tmux",
             ));
     }
     let uid = rustix::process::getuid().as_raw().to_string();
@@ -147,8 +148,12 @@ pub fn enable_linger() -> Result<(), Failure> {
     }
     run(Command::new("loginctl").args(["--no-ask-password", "enable-linger", &uid])).map_err(|error| {
         let user = std::env::var("USER").unwrap_or(uid);
-        Failure::new(OTHER, "no_linger", format!("a service would stop when you log out: {error:#}"))
-            .with_fix(format!("have an administrator run `sudo loginctl enable-linger {user}`, and try again"))
+        Failure::new(
+            OTHER,
+            "no_linger",
+            format!("cannot enable systemd lingering, so the service would stop when you log out: {error:#}"),
+        )
+        .with_fix(format!("have an administrator run `sudo loginctl enable-linger {user}`, and try again"))
     })?;
     Ok(())
 }
@@ -187,7 +192,7 @@ fn units_folder() -> Option<PathBuf> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
-    // After `su` or `sudo`, this variable is missing or another user's.
+    // Set `XDG_RUNTIME_DIR` explicitly, because after `su` or `sudo` it is missing or belongs to another user.
     let runtime = format!("/run/user/{}", rustix::process::getuid().as_raw());
     Ok(run(Command::new("systemctl").env("XDG_RUNTIME_DIR", runtime).arg("--user").args(arguments))?)
 }

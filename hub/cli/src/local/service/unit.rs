@@ -84,7 +84,8 @@ WantedBy=default.target
     }
 }
 
-/// Returns the settings that only an agent needs. The packaged unit explains them.
+/// Returns the `[Service]` settings that only an agent needs. The agent's packaged unit file has comments that explain
+/// them.
 fn agent_settings(drain_timeout: Duration) -> String {
     let stop_s = drain_timeout.saturating_add(STOP_MARGIN).as_secs();
     format!(

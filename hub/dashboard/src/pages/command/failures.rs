@@ -12,11 +12,13 @@ use forge_api::task::{Cause, FailureGroup, TaskSummary};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 
-/// Maximum number of exit codes, signals or exception types that are listed for a cause, and of tasks for each of those.
+/// Maximum number of failure groups (exit codes, signals or exception types) that are listed for one cause of failure.
+/// `EXAMPLES_MAX` limits the tasks that are listed for each group.
 const GROUPS_MAX: usize = 4;
 const EXAMPLES_MAX: usize = 5;
 
-/// Renders each cause with its tasks, what helps against it, and the end of one task's stderr.
+/// Renders a job's failed tasks grouped by cause. Each cause has links to its tasks, a retry button or advice and, if
+/// the program itself failed, the end of one task's stderr.
 pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Markup {
     let groups_of = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
     let task_count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
@@ -60,7 +62,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
             section #failures {
                 h2 { "Failures" }
                 @if !job.state.is_final() {
-                    p class="muted" { "The other tasks go on. These can be retried once the job has ended." }
+                    p class="muted" { "The other tasks go on. The failed tasks can be retried once the job has ended." }
                 }
                 ul class="alerts causes" { @for item in items { (item) } }
                 @if grouped_failure_count < summary.counts.failed {
@@ -74,7 +76,8 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     }
 }
 
-/// Renders the provisional failures, and the agents that the job has set aside.
+/// Renders two sections: the failures that still await a rerun on another machine, and the agents that get no more of
+/// the job's tasks for now because tasks failed only on them.
 pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary) -> Markup {
     let provisional = agent_errors(session, job, &summary.provisional_failures).await;
     let set_aside = agent_errors(session, job, &summary.set_aside).await;
@@ -82,21 +85,24 @@ pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary)
         @if !summary.provisional_failures.is_empty() {
             section #provisional {
                 h2 { "Provisional failures" }
-                p class="muted" { "A run on another machine will show whether the program or the machine is at fault." }
+                p class="muted" { "These failures are not final yet. A run on another machine will show whether the \
+                    program or the machine is at fault." }
                 (provisional)
             }
         }
         @if !summary.set_aside.is_empty() {
             section #set-aside {
                 h2 { "Machines set aside" }
-                p class="muted" { "The job's tasks failed on these machines and succeeded elsewhere." }
+                p class="muted" { "The job stopped using these machines for a while, because its tasks failed on them \
+                    and succeeded elsewhere." }
                 (set_aside)
             }
         }
     }
 }
 
-/// Renders each agent with its error, and the first few with the end of stderr.
+/// Renders a list of agents, each with the error of a task that failed on it. The first few also show the end of that
+/// task's stderr.
 async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -> Markup {
     let mut items = Vec::new();
     for AgentFailure { machine, task, attempt, detail, .. } in failures {

@@ -20,7 +20,7 @@ const TAIL_BYTES_MAX: u64 = 64 << 10;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 4;
 
-/// The end of one stream.
+/// The last part of a task's stdout or stderr, as text for display. `is_cut` says whether earlier output was left out.
 struct Tail {
     text: String,
     is_cut: bool,
@@ -53,7 +53,8 @@ async fn tail(api: &Api, path: &str, stream: LogStream, attempt: Option<u16>, by
     Ok(Tail { text, is_cut: is_cut || excess > 0, last: last_chunk })
 }
 
-/// Returns a chunk's bytes, after a line that marks those that were omitted before it.
+/// Returns the bytes of a chunk of a task's log. If output was dropped just before the chunk, they start with a line
+/// such as `[512 bytes omitted]`.
 fn contents(chunk: &LogChunk) -> Result<Vec<u8>, Problem> {
     let data = chunk.bytes().ok_or_else(|| Problem::new(Code::Internal, "the API returned a malformed log"))?;
     if chunk.omitted_bytes == 0 {
@@ -77,7 +78,8 @@ fn displayed(written: &str) -> String {
     text::clean(&lines.collect::<Vec<_>>().join("\n"), usize::MAX)
 }
 
-/// Returns the last few lines of the stderr of `attempt` or else the latest one, if there are any to be read.
+/// Returns the last few lines that a task wrote to stderr in `attempt`, or by default in its latest attempt. Returns
+/// `None` if there are none, or if they cannot be read.
 pub async fn end_of_stderr(session: &Session, job: &str, task: u32, attempt: Option<u16>) -> Option<String> {
     let Tail { text, .. } =
         tail(&session.api, &api_path(job, task), LogStream::Stderr, attempt, EXCERPT_BYTES_MAX).await.ok()?;

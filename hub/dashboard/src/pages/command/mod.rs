@@ -22,13 +22,13 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use serde_json::json;
 
-/// Longer command lines and settings are cut off.
+/// Maximum length of a command line or setting on the job page. Longer text is cut off with an ellipsis.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
 /// A job that runs the client's own program or Python function.
 pub struct Command<'j> {
     job: &'j Job,
-    /// For a Python job, only the settings that it shares with commands.
+    /// The job's command spec. For a Python job, it holds only the settings that Python jobs share with commands.
     spec: Spec,
     python: Option<python::Spec>,
     counts: TaskProgress,
@@ -126,7 +126,8 @@ impl<'j> Command<'j> {
         }
     }
 
-    /// Returns whether the failures say all that the job's error would.
+    /// Returns whether the list of failed tasks already explains why the job failed, so that the page need not show the
+    /// job's own error too.
     pub fn explains_error(&self) -> bool {
         let is_listed = self.counts.failed > 0 && self.counts.cancelled == 0 && self.summary.is_ok();
         is_listed && self.job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name())
@@ -142,7 +143,8 @@ impl<'j> Command<'j> {
         retry::Retry::new(self.job, &self.spec, self.summary.as_ref().map_or(&[][..], |summary| &summary.failures[..]))
     }
 
-    /// Renders the failures, the plot and the table. The only task of a job is shown in full instead.
+    /// Renders a job's tasks: its failures, a plot and a table. If the job has only one task, that task's details are
+    /// shown instead.
     pub async fn tasks(&self, session: &Session, view: &View) -> Markup {
         let summary = match &self.summary {
             _ if self.counts.total == 0 => return html! {},
@@ -175,7 +177,8 @@ impl<'j> Command<'j> {
         }
     }
 
-    /// Adds the settings that the command line does not show.
+    /// Adds a row to `rows` for each of the job's settings that its command line does not show, such as outputs and
+    /// environment variables.
     pub fn add_settings(&self, rows: Properties) -> Properties {
         let spec = &self.spec;
         let lines = |lines: Vec<String>| {
@@ -217,7 +220,7 @@ fn unavailable(id: &str, heading: &str, problem: &Problem, view: &View) -> Marku
             h2 { (heading) }
             p class="muted" {
                 @if problem.code == Code::PointInTimeUnsupported {
-                    "Individual tasks have no history. They are listed only in the live view."
+                    "Individual tasks cannot be shown as of a past time. They are listed only in the live view."
                 } @else {
                     (sentence(&problem.detail)) " " (link(&view.path, "Reset the view"))
                 }

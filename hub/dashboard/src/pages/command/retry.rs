@@ -13,7 +13,7 @@ use forge_tasks::command::Spec;
 use maud::{Markup, html};
 use serde_json::{Value, json};
 
-/// A limit of each task, as a field of the form.
+/// A per-task limit (memory, time or disk space), as a field of the form that retries a job.
 struct Limit {
     /// The cause of failure of a task that exceeds this limit.
     cause: Cause,
@@ -78,7 +78,7 @@ impl<'j> Retry<'j> {
             input type="hidden" name="failed_only" value="true";
             p {
                 "A new job runs the " (counted(counts.total - counts.succeeded, "task")) " that did not succeed."
-                @if counts.succeeded > 0 { " It keeps the results of the others, so its table is complete." }
+                @if counts.succeeded > 0 { " It keeps the results of the other tasks, so its table is complete." }
             }
             @for Limit { name, label, value, raised_to, .. } in self.limits.iter().filter(|limit| !limit.value.is_empty()) {
                 label {
@@ -92,7 +92,8 @@ impl<'j> Retry<'j> {
         confirmation("Retry failed", "primary", &self.action(), content)
     }
 
-    /// Renders a button that retries at once, if a higher limit would help against `cause`.
+    /// Renders a button that retries the failed tasks with higher limits, without opening a form. Returns `None` unless
+    /// `cause` is an exceeded limit that can be raised.
     ///
     /// It raises the other exceeded limits too, because a retry runs all failed tasks.
     pub fn button(&self, cause: Cause) -> Option<Markup> {
@@ -111,7 +112,8 @@ impl<'j> Retry<'j> {
     }
 }
 
-/// Reads the form of a retry. An empty one repeats the whole job unchanged.
+/// Converts the submitted retry form to the body of the API's retry request. An empty form repeats the whole job
+/// unchanged.
 ///
 /// # Errors
 /// If a size is not a positive number. The API checks the rest.

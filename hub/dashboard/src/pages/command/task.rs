@@ -60,7 +60,8 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     let next = Some(number + 1).filter(|next| job.tasks().is_some_and(|tasks| u64::from(*next) < tasks.total));
     let neighbours = html! {
         @for (name, neighbour) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
-            // A recheck has only a sample of the task numbers, so it gets no links to neighbours, which may not exist.
+            // A job that rechecks another job runs only a sample of its tasks, so the neighbouring task numbers may not
+            // exist. Such a job gets no links to them.
             @if job.recheck_of.is_none() && let Some(neighbour) = neighbour {
                 a class="btn" href={ "/jobs/" (id) "/tasks/" (neighbour) } { (name) }
             }
@@ -183,7 +184,8 @@ fn problems(job: &Job, task: &Task) -> Markup {
             section #deleted {
                 h2 { "Deleted files" }
                 p { @for path in &task.deleted { code { (clean(path)) } br; } }
-                p class="muted" { "The task deleted " (counted(task.deleted_count, "file")) ", only in its own copy." }
+                p class="muted" { "The task deleted " (counted(task.deleted_count, "file")) ", but only in its own \
+                    copy of the job’s folder." }
             }
         }
         @if let Some(files) = &task.discarded {
@@ -198,7 +200,7 @@ fn problems(job: &Job, task: &Task) -> Markup {
     }
 }
 
-/// Returns a running task's time, CPU and memory, each against what it may use.
+/// Returns stat tiles that compare a running task's time, CPU and memory usage with its limits.
 fn live_stats(live: &LiveUsage) -> Properties {
     let gauge = |used: String, available: String, share: f64| {
         html! { div class="reservation" { (used) span class="muted" { " of " (available) } (bar("f", share.min(1.0))) } }
@@ -231,7 +233,7 @@ async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Markup {
             h2 { "Last checkpoint" }
             p class="muted" {
                 "Saved " (session.clock.seconds(&last.saved_at)) "."
-                @if task.checkpoint_undelivered { " A newer one has not arrived." }
+                @if task.checkpoint_undelivered { " The task wrote a newer checkpoint, which has not reached the hub." }
             }
             @match &saved_files {
                 Ok(saved) => { (files::tree(saved.iter().map(|file| &file.entry), saved.len() as u64, url)) }
@@ -270,7 +272,7 @@ pub struct Params {
     task: String,
     /// The path of an output file. It may contain any character, so it is not part of the URL's own path.
     path: String,
-    /// Whether the file is one of the task's last checkpoint.
+    /// Whether to download the file from the task's last checkpoint, rather than from its outputs.
     checkpoint: bool,
 }
 
@@ -284,7 +286,8 @@ pub async fn find(Path(id): Path<String>, Query(params): Query<Params>) -> PageR
     Ok(Redirect::to(&format!("/jobs/{id}{page}")).into_response())
 }
 
-/// Downloads an output file. It stays a sandboxed attachment, but an image gets its type so that a page can show it.
+/// Downloads a task's output file. The file is always served as an attachment that cannot run scripts, but an image
+/// gets its media type, so that the task page can display it.
 pub async fn file(
     session: Session,
     Path((id, task)): Path<(String, u32)>,

@@ -20,7 +20,8 @@ use tokio::time::timeout;
 const PLOT_TIMEOUT: Duration = Duration::from_secs(4);
 const PLOT_PAGES_MAX: usize = 10;
 
-/// The tasks of a job that has been planned.
+/// Renders the tasks of a command or Python job as a table or a plot, with a column for each parameter and result
+/// field.
 pub struct Listing<'s> {
     job: &'s str,
     summary: &'s TaskSummary,
@@ -151,7 +152,7 @@ async fn page(api: &Api, job: &str, query: Vec<(&str, &str)>) -> Result<Page<Tas
     api.get(with_query(&format!("/v1/jobs/{job}/tasks"), query)).await
 }
 
-/// Streams all tasks that pass the filter, by number.
+/// Downloads all of a job's tasks that match the filter as a CSV file, in order of task number.
 pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
     let table = table::Table::of_tasks(&session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?);
     let query = filter(&view).into_iter().chain([("limit", csv::PAGE_SIZE)]);

@@ -12,7 +12,7 @@ use forge_api::{Problem, page};
 use forge_event::Permission;
 use maud::{Markup, html};
 
-/// A project with fewer available credits is told that its balance is low.
+/// The overview shows a "Low balance" alert if the project has fewer available credits than this.
 const CREDITS_MIN: f64 = 1.0;
 
 /// One row in a list of alerts.
@@ -31,7 +31,7 @@ fn alert(severity: &'static str, title: &'static str, detail: impl Into<String>,
     Alert { severity, title, detail: detail.into(), url: Some(url.into()), at: None }
 }
 
-/// What is wrong with the nodes and the fleet, or recently was.
+/// Current and recent problems with the cluster's nodes and agents, for the top of an operator's overview page.
 pub struct Incidents {
     listed: Vec<Alert>,
     /// The number of incidents with agents that the API has left out.
@@ -79,7 +79,8 @@ pub async fn actions_needed(session: &Session, project: &Project) -> Result<Mark
         }
         let under_review: page::Page<Agent> = session.api.get("/v1/agents?under_review=true&limit=5").await?;
         for agent in under_review.data {
-            let detail = format!("Agent {} took far longer for a task than its copy.", agent.id);
+            let detail =
+                format!("Agent {} took far longer for a task than another agent that ran the same task.", agent.id);
             alerts.push(alert("pending", "Earnings under review", detail, format!("/agents/{}", agent.id)));
         }
     }
@@ -124,7 +125,8 @@ fn agent_alert(session: &Session, incident: &Incident) -> Alert {
     }
 }
 
-/// Returns what is wrong with the cluster's rules, nodes and stored data.
+/// Returns an alert for each problem with the cluster: an internal error, a missing leader, an unhealthy node, a
+/// warning, or damaged data.
 fn cluster_alerts(cluster: &Cluster) -> Vec<Alert> {
     let mut alerts = Vec::new();
     if let Some(detail) = cluster.rules.problem() {
@@ -158,7 +160,8 @@ fn cluster_alerts(cluster: &Cluster) -> Vec<Alert> {
     if let Some(damage) = &cluster.damage {
         if !damage.events.is_empty() {
             let ranges = counted(damage.events.len() as u64, "log range");
-            let detail = format!("Node {} cannot read {ranges}, and is looking for replicas.", cluster.node);
+            let detail =
+                format!("Node {} cannot read {ranges}, and is looking for intact copies on other nodes.", cluster.node);
             alerts.push(alert("error", "Damaged log", detail, "/cluster"));
         }
         if damage.blobs > 0 {

@@ -13,11 +13,13 @@ use std::collections::BTreeSet;
 
 /// Maximum number of active jobs, and of results, that are listed.
 const ROWS_MAX: usize = 8;
-/// The API lists jobs by submission, so the latest results are picked from this many finished jobs.
+/// How many finished jobs are fetched in order to pick the most recently finished ones. The API sorts jobs by
+/// submission time, so it cannot return those directly.
 const FINISHED_SEEN_MAX: &str = "50";
 const FINISHED: &[JobState] = &[JobState::Succeeded, JobState::Failed, JobState::Cancelled];
 
-/// The jobs that the overview chooses its rows from. One job stands for each group.
+/// The active and recently finished jobs from which the overview picks its rows. A group of jobs appears as a single
+/// job.
 pub struct RecentJobs {
     /// The number of the project's jobs that have not finished.
     pub active_count: u64,
@@ -81,7 +83,8 @@ fn active_section(session: &Session, active: &[JobRow<'_>], unlisted: u64) -> Ma
     }
 }
 
-/// Renders active or finished jobs. The labels are those of the columns that differ between the two.
+/// Renders a table of active or of finished jobs. The array has the headings of the three columns whose names differ
+/// between those two tables.
 fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: [&str; 3]) -> Markup {
     let columns = [
         ("Job", "name"),

@@ -1,4 +1,5 @@
-//! The first page. It has two layouts, because its two kinds of reader come with different questions.
+//! The overview page, which is the dashboard's home page. It has one layout for operators, and another for the members
+//! of a project.
 //!
 //! An operator asks whether the network is working, so their page starts with incidents, nodes and the fleet. A member
 //! of one project asks when their job will run, so their page starts with what is free and what is waiting, and loads
@@ -46,7 +47,8 @@ pub async fn show(session: Session) -> PageResult {
 /// Renders the whole network, and below it the jobs of the selected project.
 async fn for_operator(session: &Session, project: &Project) -> Result<Markup, Problem> {
     let summary: ClusterSummary = session.api.get_cached("/v1/cluster/summary", &session.key.id).await?;
-    // These two are what the node itself has observed, so a historical view lacks them.
+    // The nodes' health and recent activity are observed by this node and are not in the log, so a historical view
+    // lacks them.
     let cluster: Option<Cluster> = session.api.get_if_allowed("/v1/cluster").await?;
     let activity: Option<Activity> = session.api.get_if_allowed("/v1/activity?all=true").await?;
     let incidents = Incidents::of(session, cluster.as_ref(), &summary);
@@ -98,7 +100,7 @@ async fn for_member(session: &Session, project: &Project) -> Result<Markup, Prob
     })
 }
 
-/// Sums up a project's queue and balance.
+/// Renders the line that shows a project's number of active and waiting jobs, and its available credits.
 ///
 /// A job's state does not tell whether it is waiting: a `running` job may have thousands of queued tasks. So the count
 /// comes from the same response as the table of waiting jobs, and the two always agree.

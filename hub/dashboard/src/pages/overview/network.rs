@@ -1,4 +1,5 @@
-//! The network on an operator's first page: its nodes, the work in it, its fleet, its checks and its credits.
+//! The cluster-wide sections of an operator's overview page: nodes, shards, regions, providers, spot checks and
+//! credits.
 
 use crate::api::with_query;
 use crate::charts::{bar, time_series};
@@ -13,10 +14,11 @@ use forge_event::Permission;
 use forge_spec::results::report::Table;
 use maud::{Markup, html};
 
-/// The number of minutes that a node's activity covers once it has been running for an hour.
+/// The number of per-minute entries in a node's activity history, once the node has been running for at least an hour.
 const FULL_HOUR: usize = 60;
 
-/// Renders all sections. A historical view has neither a `cluster` nor `activity`, and gets the others.
+/// Renders the cluster-wide sections of the overview. `cluster` and `activity` are `None` in a historical view, and the
+/// sections that need them are then left out.
 pub fn sections(
     session: &Session,
     summary: &ClusterSummary,
@@ -81,7 +83,8 @@ fn work(session: &Session, work: &WorkSummary, activity: Option<&Activity>) -> M
     }
 }
 
-/// Names the period that the activity covers. A node has counted nothing before it started.
+/// Renders the period that the activity figures cover: "in the last hour", or "since" a time if the node started less
+/// than an hour ago.
 fn period(session: &Session, activity: &Activity) -> Markup {
     match activity.data.first() {
         Some(first) if activity.data.len() < FULL_HOUR => html! { "since " (session.clock.minutes(&first.at)) },
@@ -223,7 +226,7 @@ fn credit_totals(totals: &CreditSummary) -> Markup {
     let rows = Properties::new()
         .add("Spent by projects", credits(&totals.spent))
         .add("Earned by providers", credits(&totals.earned))
-        .add_if(forfeited != "0", "Forfeited by them", &forfeited)
+        .add_if(forfeited != "0", "Forfeited by providers", &forfeited)
         .add("Kept by the hub", credits(&totals.kept_by_hub))
         .add("Reserved for active jobs", credits(&totals.reserved));
     html! {

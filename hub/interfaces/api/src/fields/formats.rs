@@ -21,7 +21,8 @@ pub fn valid_duration(text: &str) -> DurationMs {
     text::duration(text).expect("the duration passed validation")
 }
 
-/// Returns the type of the strings that `accepts` allows. `keywords` describes them in JSON Schema.
+/// Describes a string field that is valid if `accepts` returns true. Validation errors quote `expected` and `example`,
+/// and `keywords` are the equivalent JSON Schema constraints.
 pub fn format(expected: &'static str, example: &'static str, keywords: Value, accepts: fn(&str) -> bool) -> Type {
     Type::Formatted(Format { expected, example, accepts, keywords })
 }
@@ -31,13 +32,13 @@ fn is_short_line(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && !text.chars().any(|c| c.is_control() || text::is_control(c))
 }
 
-/// A short, non-empty, single-line string.
+/// Returns the field type for a non-empty, single-line string of at most 255 bytes.
 pub fn line(example: &'static str) -> Type {
     let keywords = json!({"minLength": 1, "maxLength": NAME_BYTES_MAX, "pattern": SINGLE_LINE});
     format("1 to 255 bytes without control characters", example, keywords, |s| !s.is_empty() && is_short_line(s))
 }
 
-/// The name of a group, which must not be mistaken for an ID.
+/// Returns the field type for the name of a job group. A name that looks like a group's ID is rejected.
 pub fn group_name() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": NAME_BYTES_MAX, "pattern": SINGLE_LINE});
     format("a group's name rather than its ID, of 1 to 255 bytes", "nightly", keywords, |s| {
@@ -65,7 +66,7 @@ pub fn positive_credits() -> Type {
     format("a positive credit amount with at most 6 decimal places", "25.000000", keywords, accepts)
 }
 
-/// An ID such as `p7`. The pattern takes its prefix from `example`.
+/// Returns the field type for an ID such as `p7`. The JSON Schema pattern takes the ID's first letter from `example`.
 pub fn id<T: FromStr>(expected: &'static str, example: &'static str) -> Type {
     let keywords = json!({"pattern": format!("^{}(0|[1-9][0-9]{{0,18}})$", &example[..1])});
     format(expected, example, keywords, |s| s.parse::<T>().is_ok())
@@ -87,7 +88,7 @@ pub fn ttl<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static str) -> Type
     duration_between::<MIN_MS, MAX_MS>(expected, "15m")
 }
 
-/// Stands for a lifetime without an end.
+/// The value of a `ttl` field for a token or key that never expires.
 pub const NEVER: &str = "never";
 
 /// Like [`ttl`], but also accepts [`NEVER`].
@@ -102,7 +103,8 @@ pub fn duration_between<const MIN_MS: u64, const MAX_MS: u64>(expected: &'static
     format(expected, example, json!({"pattern": duration_pattern(MIN_MS..=MAX_MS)}), accepts)
 }
 
-/// Returns a regular expression for the durations in `range_ms`. It allows a unit only if one of that unit is in range.
+/// Returns a regular expression for the durations in `range_ms`, such as `90s`. A unit is allowed only if a duration of
+/// exactly 1 in that unit, such as `1h`, is within the range.
 fn duration_pattern(range_ms: RangeInclusive<u64>) -> String {
     let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
     let units = units.into_iter().filter(|(_, ms)| range_ms.contains(ms));

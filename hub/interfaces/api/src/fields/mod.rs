@@ -28,7 +28,7 @@ pub trait Request: DeserializeOwned {
     }
 }
 
-/// Returns `value` if there are no faults.
+/// Ends the validation of a request body: returns `value` if no field was invalid, and otherwise all of the faults.
 pub(crate) fn finish<T>(faults: Faults, value: Option<T>) -> Result<T, Vec<FieldFault>> {
     faults.finish(value).map_err(|faults| faults.into_iter().map(FieldFault::from).collect())
 }

@@ -1,4 +1,5 @@
-//! The rows for the remedies that the rules name when they reject or explain something.
+//! Converts each `Remedy`, which the hub's rules attach to a rejection or an explanation, to the suggestion that users
+//! see.
 
 use super::{Suggestion, size};
 use crate::readable::shell_word;
@@ -85,7 +86,7 @@ impl From<Remedy> for Suggestion {
             }
             UpgradeAgent(feature) => row!("upgrade an agent to the hub's release, which supports `{feature}`"),
             InviteAgent => row!("enrol an agent", "forge invite --agent (or forge invite --provider)"),
-            AdaptPool => row!("ask for less, or run a pool whose machines meet the requirements"),
+            AdaptPool => row!("lower the job's requirements, or run a pool whose machines meet the requirements"),
             RunInCopy => row!(
                 "without a shared disk, run in a copy of the folder",
                 "forge run --workdir . … (or forge sbatch SCRIPT -- --workdir .)",
@@ -98,24 +99,32 @@ impl From<Remedy> for Suggestion {
             TrustProvider(provider) => {
                 let provider = shell_word(&provider);
                 row!(
-                    "if you trust the provider with your environment, allow it",
+                    "if you trust the provider with your environment variables, allow it to run your jobs in place",
                     "forge user set self --allow-provider {provider}"
                 )
             }
             LengthenAgents => row!("start an agent or a pool with a longer time limit"),
             SaveCheckpoints => row!("split the task, or run it as a command that saves checkpoints"),
             EnablePreemption => row!("ask an operator to turn on preemption", "forge cluster set --preempt-after 10m"),
-            ReleaseAgent => row!("have an operator release an agent", "forge agent quarantine --disable AGENT"),
+            ReleaseAgent => {
+                row!("have an operator release an agent from quarantine", "forge agent quarantine --disable AGENT")
+            }
             ClearAgent(project, agent) => {
                 let project = shell_word(&project);
                 let agent = agent.map_or("AGENT".into(), |agent| agent.to_string());
-                row!("if the machine is sound, have an administrator clear it", "forge agent clear {agent} {project}")
+                row!(
+                    "if the machine is not faulty, have an administrator clear it to run the project's unverified jobs \
+                     again",
+                    "forge agent clear {agent} {project}"
+                )
             }
-            Undrain(id) => row!("lift the drain", "forge agent drain --disable {id}"),
+            Undrain(id) => {
+                row!("lift the drain, so that the agent gets work again", "forge agent drain --disable {id}")
+            }
             AllowCommands(project) => {
                 let project = shell_word(&project);
                 row!(
-                    "start an agent that accepts them, unconfined if it has no sandbox",
+                    "start an agent that accepts the project's commands, unconfined if it has no sandbox",
                     "forge agent run --allow-project {project} [--sandbox auto]"
                 )
             }

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent requests to other nodes. Each takes one of the links that their receiver can serve.
+/// Maximum number of concurrent requests for agents that this node sends through other nodes. Each request occupies one
+/// of the limited number of links that the receiving node serves.
 const REMOTE_REQUESTS_MAX: usize = 8;
 /// How long a request waits for a slot when `REMOTE_REQUESTS_MAX` requests are in flight.
 const TURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ pub(super) const REMOTE_RETIRE_TIMEOUT: Duration = Duration::from_millis(RETIRE_
 
 type AskLocal = dyn Fn(AgentId, HubToAgent) -> BoxFuture<'static, Option<AgentToHub>> + Send + Sync;
 
-/// A node's access to agents.
+/// Sends requests to the agents that are connected to this node, and limits the requests that go through other nodes.
 pub(super) struct AgentRequests {
     /// Asks an agent that is connected to this node.
     ask_local: Box<AskLocal>,
@@ -77,7 +78,8 @@ impl Peers {
         }
     }
 
-    /// Has agents that are connected to `node` end a group's idle workers. Returns whether all have confirmed that.
+    /// Asks agents that are connected to `node` to stop the idle Python worker processes of `group`. Returns whether
+    /// all of the agents have confirmed that.
     pub async fn retire_workers(&self, node: NodeId, agents: Vec<AgentId>, group: WorkerGroup) -> bool {
         if node == self.hub.node() {
             return self.agents.retire_workers(agents, group).await;

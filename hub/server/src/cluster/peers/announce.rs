@@ -1,7 +1,8 @@
 //! Every node regularly announces itself to the others: which process it is, its addresses and the end of its log.
 //!
-//! The leader records changed addresses. Announcing also tells a process that it must not run, because it is a clone
-//! of a running node, has events that the cluster has lost, or cannot apply those that it has committed.
+//! The leader records changed addresses. The response can also tell a process that it must not run, for one of three
+//! reasons: it is a clone of a running node, it has events that the cluster has lost, or it cannot apply the events
+//! that the cluster has committed.
 
 use super::{PeerRequest, PeerResponse, Peers, request, request_node_info};
 use crate::handle::Hub;
@@ -20,12 +21,12 @@ use tracing::{info, warn};
 /// Time between announcements once a leader has accepted one. Until then, `RETRY_DELAY` applies.
 const INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Timeout for reaching the process that the cluster knows as the announced node.
+/// Timeout for contacting an announcing node at its known address, to check that no other process runs as that node.
 const PROBE_TIMEOUT: Duration = forge_network::round_trips(2);
 /// Timeout for telling a peer about a shutdown.
 const SHUTDOWN_NOTICE_TIMEOUT: Duration = forge_network::round_trips(1);
 
-/// Identifies a process. A node draws a new one whenever it starts.
+/// A random ID for one run of a node's process. A node generates a new one whenever it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct RunId(pub(super) [u8; 16]);
 
@@ -45,12 +46,12 @@ pub enum Verdict {
     Accepted {
         last: EventIndex,
     },
-    /// The peer has no objection, but is not the leader or could not finish.
+    /// The peer found no reason to refuse the node, but it is not the leader, or could not complete its checks.
     Undecided,
     Refused(Refusal),
 }
 
-/// Why a process must not run as its node.
+/// Why the cluster refuses to let a process run as the node whose data directory it has.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, thiserror::Error)]
 pub enum Refusal {
     #[error("{node} is already running at {address}, so this data directory is a clone of it")]
@@ -92,7 +93,8 @@ impl Refusal {
 }
 
 impl Peers {
-    /// Announces this node to the members and to `seeds`, until one of them refuses it.
+    /// Keeps announcing this node to the cluster's members and to `seeds`. Returns only if one of them refuses to let
+    /// this node run.
     pub async fn announce(&self, own_addresses: watch::Receiver<Addresses>, seeds: Vec<NodeId>) -> Refusal {
         let this_node = self.hub.node();
         loop {
@@ -111,8 +113,8 @@ impl Peers {
                 match response {
                     Ok((PeerResponse::Announce(Verdict::Refused(refusal)), _)) => return refusal,
                     Ok((PeerResponse::Announce(Verdict::Accepted { last }), _)) => {
-                        // Past a barrier, this node has seen every entry that the leader had applied. If it still has
-                        // fewer events, it has ignored a batch that was not stale.
+                        // After the barrier, this node has seen every entry that the leader had applied. If it still
+                        // has fewer events, it has skipped a batch that the leader applied, so the two logs differ.
                         if head.events < last.0
                             && let Ok(applied) = self.hub.barrier().await
                             && applied < last
@@ -168,7 +170,7 @@ impl Peers {
             Some(true) => {}
             Some(false) => {
                 let last = EventIndex(head.events);
-                warn!(%node, last = last.0, "refused a node that has events which are not in this log");
+                warn!(%node, last = last.0, "refused a node that has events which are not in this leader's log");
                 return Verdict::Refused(Refusal::Diverged { node, leader: hub.node(), last });
             }
             None => return Verdict::Undecided,
@@ -199,7 +201,7 @@ async fn record_addresses(hub: &Hub, node: NodeId, addresses: &Addresses) -> boo
     let fact = NodeMoved { node, addresses: addresses.clone() };
     let is_recorded = hub.command(Command::Fact(fact.into())).await.is_ok();
     if is_recorded {
-        info!(%node, address = addresses.rest, "node has moved");
+        info!(%node, address = addresses.rest, "node has moved to a new address");
     }
     is_recorded
 }

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 /// Timeout for opening a link to the leader.
 const OPEN_TIMEOUT: Duration = forge_network::round_trips(2);
-/// How long to keep listening to a deposed leader, which may still acknowledge commands it committed.
+/// How long to keep listening to a former leader, which may still acknowledge commands that it committed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Commands awaiting a response, by sequence number.

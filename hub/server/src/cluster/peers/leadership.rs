@@ -11,7 +11,7 @@ use tracing::{debug, warn};
 
 /// How long to retry a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = forge_network::round_trips(4);
-/// How long a leader that is shutting down tries to hand over.
+/// How long a leader that is shutting down keeps trying to transfer leadership to another node.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the leader waits for a successor to stand for election before it asks again.
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -65,12 +65,13 @@ impl Peers {
         }
     }
 
-    /// Lets the node take part in upgrades.
+    /// Sets the program that this node would run after a restart, which the node needs in order to take part in
+    /// upgrades.
     pub(crate) fn with_installed(self, installed: Option<Arc<dyn Installed>>) -> Peers {
         Peers { installed, ..self }
     }
 
-    /// Returns the node whose peers these are.
+    /// Returns the handle of the local node.
     pub fn hub(&self) -> &Hub {
         &self.hub
     }
@@ -100,7 +101,7 @@ impl Peers {
         NodeInfo { disk_free_bytes, ..self.node_info_from_memory() }
     }
 
-    /// Like [`Peers::node_info`], but without the free space, so that it needs no disk.
+    /// Like [`Peers::node_info`], but leaves out the free disk space, so that it cannot block on a hanging disk.
     fn node_info_from_memory(&self) -> NodeInfo {
         let status = self.hub.log().status();
         NodeInfo {
@@ -144,14 +145,15 @@ const REQUEST: &[u8] = &[2];
 /// Opening frame of a link that carries the check before an upgrade.
 const UPGRADE_CHECK: &[u8] = &[3];
 
-/// Sent from a follower to the leader, several per frame.
+/// A command that a follower forwards to the leader, with a number that identifies its response. A frame can hold
+/// several.
 #[derive(Serialize, Deserialize, Debug)]
 struct NumberedCommand {
     number: u64,
     command: Command,
 }
 
-/// Sent from the leader to a follower, several per frame, in commit order.
+/// The leader's response to the forwarded command with the same number. A frame can hold several, in commit order.
 #[derive(Serialize, Deserialize, Debug)]
 struct NumberedResponse {
     number: u64,

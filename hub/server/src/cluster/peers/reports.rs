@@ -1,4 +1,5 @@
-//! Exchanges the [`Report`]s from which each node builds its [`Topology`].
+//! Exchanges the [`Report`]s in which nodes describe their own health and connectivity. Each node builds its
+//! [`Topology`] from them.
 
 use super::Peers;
 use super::request::{PeerRequest, PeerResponse, request};
@@ -16,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The latest report of each other node, and the time at which it had its `age`.
+/// The latest health report of each other node, and the instant from which the report's `age` continues to count.
 #[derive(Debug, Default)]
 pub(super) struct Reports(Mutex<BTreeMap<NodeId, (Report, Instant)>>);
 
@@ -25,8 +26,9 @@ impl Reports {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a report unless a newer one is known. Its age counts from `asked_at`, before it was sent, so that passing
-    /// a report back and forth never makes it younger.
+    /// Stores a node's health report, unless a newer one is known. The report's age is counted on from `asked_at`, when
+    /// it was requested, rather than from its arrival. Passing a report back and forth therefore never makes it look
+    /// younger.
     fn add(&self, report: Report, asked_at: Instant) {
         let mut known = self.lock();
         let age = report.age.saturating_add(asked_at.elapsed());

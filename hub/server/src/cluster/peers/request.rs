@@ -34,7 +34,8 @@ pub enum PeerRequest {
     Members,
     /// Asks for what the node knows about the progress of running shards.
     Progress,
-    /// Asks whether the sender may run as its node.
+    /// Announces the sender's process and addresses, and asks whether that process may run as this member of the
+    /// cluster.
     Announce(Announcement),
     /// Says that the sender is shutting down.
     Shutdown(RunId),
@@ -42,9 +43,9 @@ pub enum PeerRequest {
     Log(AgentId, LogRequest),
     /// Asks for a page of the resource usage of running tasks, as reported by the node's own agents.
     Samples { after: Option<LeaseId> },
-    /// Asks agents that are connected to the node to end a group's idle workers.
+    /// Has the receiving node ask these agents to stop a group's idle Python worker processes.
     RetireWorkers(Vec<AgentId>, WorkerGroup),
-    /// Asks for the node's report on itself, and those that it has from others.
+    /// Asks for the node's report on its own health, and for the reports that it has received from other nodes.
     Reports,
 }
 
@@ -61,7 +62,7 @@ pub enum PeerResponse {
     /// `None` if the agent is not connected or did not answer.
     Log(Option<LogPart>),
     Samples(Vec<TaskSample>),
-    /// Whether all of the agents have confirmed.
+    /// Whether all of the agents have confirmed that the workers have exited.
     RetireWorkers(bool),
     Reports(Vec<Report>),
 }
@@ -83,11 +84,12 @@ pub struct MemberStatus {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct NodeInfo {
     pub run: RunId,
-    /// Whether the node was rolled back and has not caught up yet.
+    /// Whether the node's disk was rolled back to an earlier state, and the node has not caught up yet.
     pub is_repairing: bool,
     /// Whether its disk is too full to store entries.
     pub is_storage_degraded: bool,
-    /// Whether the node is the leader, and rejects all writes because of a bug in the rules.
+    /// Whether the node is the leader, and rejects all writes because it has hit a bug in the rules that derive
+    /// decisions from the state.
     pub is_halted: bool,
     pub blobs: BlobHealth,
     /// A description of the damage to the node's `jobs.redb`, if there is any.

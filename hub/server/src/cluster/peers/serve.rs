@@ -1,4 +1,5 @@
-//! Handles inbound links from peers, passing forwarded commands to the local sequencer.
+//! Handles inbound links from other nodes. Forwarded commands go to this node's sequencer, which turns them into
+//! events.
 
 use super::{
     COMMANDS, FORWARDED_MAX, FRAME_BYTES, FRAME_COMMANDS_MAX, NumberedCommand, NumberedResponse, Peers, REQUEST,

@@ -39,7 +39,7 @@ struct State {
     keepalives: BTreeMap<JobId, Instant>,
 }
 
-/// What a leader has last said about the members.
+/// The health of the cluster's members as a leader last reported it, and when that report arrived.
 #[derive(Debug)]
 struct LeaderView {
     leader: NodeId,
@@ -69,8 +69,9 @@ impl PeerStatuses {
         self.state().since.is_some_and(|since| since.elapsed() > STATUS_AGE_MAX)
     }
 
-    /// Returns `leader`'s view of the members unless it has expired. A former leader's view is of no use: that node may
-    /// have lost its office because it could not reach the others, and would report them as lost.
+    /// Returns `leader`'s view of the members, or `None` if the cached view has expired or came from another leader. A
+    /// former leader's view would mislead: that node may have lost its leadership because it could not reach the
+    /// others, and would report them as lost.
     pub fn members_seen_by(&self, leader: NodeId) -> Option<Vec<MemberStatus>> {
         let state = self.state();
         let view = state.leader_view.as_ref()?;
@@ -83,7 +84,8 @@ impl PeerStatuses {
         self.state().stopped.contains_key(&node)
     }
 
-    /// Notes that the client of an open job is still there. The leader learns of that with its next poll.
+    /// Records a keepalive from the client of a job to which tasks can still be added. The leader learns of it when it
+    /// next polls this node.
     pub fn keep_alive(&self, job: JobId) {
         self.state().keepalives.insert(job, Instant::now());
     }
@@ -99,7 +101,8 @@ impl PeerStatuses {
         self.state().stopped.insert(node, run);
     }
 
-    /// Forgets a node's announced shutdown, unless `run` is the very process that announced it.
+    /// Records that a node is running again after it announced its shutdown. Does nothing if `run` is the same process
+    /// that announced the shutdown.
     pub(super) fn mark_running(&self, node: NodeId, run: RunId) {
         self.state().stopped.retain(|stopped_node, stopped_run| *stopped_node != node || *stopped_run == run);
     }
@@ -147,7 +150,8 @@ impl Peers {
         join_all(requests).await;
     }
 
-    /// Polls the leader, and the progress on the other nodes. Never returns.
+    /// Keeps polling the leader for its health and its view of the members, and the other nodes for the progress and
+    /// resource usage of running shards. Never returns.
     pub async fn poll(self) {
         self.statuses.state().since = Some(Instant::now());
         tokio::join!(poll_members(&self), poll_progress(&self), poll_samples(&self), poll_leader(&self));
@@ -203,7 +207,7 @@ async fn poll_samples(peers: &Peers) {
     }
 }
 
-/// Fetches a node's samples of running tasks, page by page.
+/// Fetches the CPU and memory measurements of the tasks that run on a node's agents, page by page.
 async fn copy_samples(Peers { hub, transport, .. }: &Peers, node: NodeId) {
     let mut after = None;
     loop {
@@ -222,8 +226,9 @@ fn has_leases(world: &World) -> bool {
     world.scheduler.leases().iter().next().is_some()
 }
 
-/// Probes the leader with read barriers. Raft's own state is not enough: a follower remembers its last leader, and a
-/// partitioned leader believes it is still in charge.
+/// Keeps checking that the cluster has a leader with a quorum, by requesting read barriers, and logs any change. Raft's
+/// own state is not enough: a follower remembers its last leader, and a partitioned leader believes that it is still in
+/// charge.
 async fn poll_leader(peers: &Peers) {
     let Peers { hub, statuses, .. } = peers;
     hub.leader_health().start_monitoring();
@@ -246,7 +251,10 @@ async fn poll_leader(peers: &Peers) {
             // Warn once per outage, but not while this node is starting, stopping or superseded.
             lost_at = Some(Instant::now());
             match peers.topology().leader().filter(|leader| *leader != hub.node()) {
-                Some(leader) => warn!(%leader, "this node cannot follow the leader, but others can"),
+                Some(leader) => {
+                    warn!(%leader, "this node cannot follow the leader, but others can; check its connection to the \
+                        leader")
+                }
                 None => warn!(
                     last = %name(last_leader),
                     "no leader with a quorum, writes are blocked; check that most nodes are running and can reach each other"

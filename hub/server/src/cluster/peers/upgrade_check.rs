@@ -1,8 +1,10 @@
-//! One node's part in the check before an upgrade.
+//! One node's part in the check before an upgrade, which tests that the new release imports the state in the same way
+//! on every node.
 //!
-//! Digests can be compared only at the same event, and the log keeps growing during the check. So there are two rounds.
-//! Each node first copies its state, and says where the copy ends. It then advances the copy to the latest of those
-//! events, and has its installed program import it.
+//! The nodes' digests can be compared only for the state at the same event, and the log keeps growing during the check.
+//! So there are two rounds. In the first, each node copies its state, and reports the last event in that copy. In the
+//! second, each node advances its copy to the latest of the reported events, and has its newly installed program import
+//! the copy.
 
 use super::request::RESPONSE_TIMEOUT;
 use super::{Peers, UPGRADE_CHECK};
@@ -22,10 +24,12 @@ use tokio::time::timeout;
 /// How long a node may take to answer in the first round, and in the second.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(600);
-/// How long a node that is at the barrier delays its answer while it saves its state.
+/// How long a node that has reached the upgrade barrier, the last event before the switch, delays its answer while it
+/// saves its state.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's answer in the first round.
+/// A node's answer in the first round of an upgrade check: the version that it runs, the version that is installed, and
+/// how far its copy of the state goes.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
 pub struct Offer {
     pub running: Version,
@@ -34,7 +38,8 @@ pub struct Offer {
     pub last: EventIndex,
 }
 
-/// A node that has answered the first round. Dropping it releases the node's copy of the state.
+/// A node that has answered the first round of an upgrade check, and keeps a copy of its state for the second. Dropping
+/// this releases that copy.
 pub struct Participant {
     pub node: NodeId,
     pub offer: Offer,
@@ -72,7 +77,7 @@ impl Participant {
     }
 }
 
-/// Answers both rounds for another node.
+/// Takes part in both rounds of an upgrade check that another node is coordinating.
 pub(super) async fn serve(peers: &Peers, mut link: Link) -> io::Result<()> {
     let state = Box::new(peers.hub.read(World::clone));
     send(&mut link, offer(peers, &state).await).await?;
@@ -82,13 +87,14 @@ pub(super) async fn serve(peers: &Peers, mut link: Link) -> io::Result<()> {
     timeout(RESPONSE_TIMEOUT, link.recv()).await?.map(drop)
 }
 
-/// Returns this node's answer in the first round, for a copy of its state. An offer that includes the barrier means that
-/// the next release can take over the node's files.
+/// Returns this node's answer in the first round of an upgrade check, for a copy of its state. If the state has reached
+/// the upgrade barrier (the last event before the switch), this succeeds only once the node has saved its state, so
+/// that the next release can take over its files.
 async fn offer(peers: &Peers, state: &World) -> Result<Offer, String> {
     if state.is_at_barrier() {
         let handover = timeout(HANDOVER_TIMEOUT, peers.hub.log().handover()).await;
         if !matches!(handover, Ok(Ok(()))) {
-            return Err("it has not saved its state yet".into());
+            return Err("it has not saved its state yet for the next release".into());
         }
     }
     let running = Version::with_format(peers.hub.format());
@@ -108,13 +114,18 @@ async fn trial(peers: &Peers, mut state: Box<World>, last: EventIndex) -> Result
     }
     let mut batches = hub.log().read(EventIndex(state.head.events + 1));
     while state.head.events < last.0 {
-        let read = batches.next().await.ok_or("the node's log ends early; try again")?;
+        let read = batches
+            .next()
+            .await
+            .ok_or("the node's log ends before the event that the upgrade check needs; try again")?;
         let read = read.map_err(|error| error.to_string())?;
         state.fold(RecordedBatch::new(&read.batch, &read.frame), hub.adapters()).map_err(|error| error.to_string())?;
         tokio::task::yield_now().await;
     }
     drop(batches);
-    timeout(TRIAL_TIMEOUT, program.trial(*state)).await.map_err(|_| "the import timed out")?
+    timeout(TRIAL_TIMEOUT, program.trial(*state))
+        .await
+        .map_err(|_| "the trial import of the state by the new release timed out")?
 }
 
 async fn open(peers: &Peers, node: NodeId) -> io::Result<Link> {

@@ -1,38 +1,44 @@
-//! Decides which attachments share a pack, and when it is written.
+//! Decides which attachments (the small files that arrive with results) are stored together in one blob, called a pack,
+//! and when each pack is written.
 
 use forge_event::JobId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A pack takes no further members once it has this size, or this many.
+/// A pack, the blob that combines the small files of many results, is full once it has this many bytes or `FULL_COUNT`
+/// attachments.
 pub(super) const FULL_BYTES: usize = 4 << 20;
 const FULL_COUNT: usize = 1024;
-/// A job's next pack waits for the previous one, but no longer than this, because a slow write may just mean distant nodes.
+/// How long a job's next pack of attachments waits for the write of the previous one to finish. After that, the two are
+/// written in parallel, because a write may be slow merely because the other nodes are far away.
 const PREVIOUS_WAIT: Duration = Duration::from_millis(100);
-/// Maximum number of one job's packs that are written at a time.
+/// Maximum number of packs (blobs of combined attachments) that are written at a time for one job.
 const WRITES_MAX: usize = 8;
-/// An attachment waits for others for its task's duration divided by this, which bounds the share of time that is lost.
+/// A result's attachment waits for others to be stored with it for at most its task's duration divided by this. Waiting
+/// therefore adds no more than 2% to a task's time.
 const WAIT_DIVISOR: u32 = 50;
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Returns how long the attachment of a task that ran for `duration` should wait for others of its job.
+/// Returns how long the attachment of a task that ran for `duration` should wait for other attachments of its job, so
+/// that they can be stored as one blob.
 ///
 /// It does not wait unless so many tasks are running that another one is likely to end in that time.
 pub(super) fn wait_for_others(duration: Duration, running_count: u64) -> Duration {
     if running_count < WAIT_DIVISOR.into() { Duration::ZERO } else { WAIT_MAX.min(duration / WAIT_DIVISOR) }
 }
 
-/// The attachments that wait for their pack, by job. Like a database's group commit, packs grow when the node is busy.
+/// For each job, the attachments that are waiting to be written together as one blob, a *pack*. As in a database's
+/// group commit, packs grow when the node is busy.
 pub(super) struct Packs<M> {
     jobs: BTreeMap<JobId, Waiting<M>>,
 }
 
 struct Waiting<M> {
-    /// Each with its size.
+    /// The waiting attachments, each with its size in bytes.
     members: Vec<(M, usize)>,
     bytes: usize,
-    /// When the pack is wanted, or `None` if it has no members.
+    /// When the waiting attachments should be written, or `None` if there are none.
     due: Option<Instant>,
     write_count: usize,
     last_write_at: Instant,
@@ -56,7 +62,8 @@ impl<M> Default for Packs<M> {
 }
 
 impl<M> Packs<M> {
-    /// Adds a member of `bytes` to its job's next pack, which should be written within `wait`.
+    /// Adds an attachment of size `bytes` to the next blob that is written for its job. That write should start within
+    /// `wait`.
     pub fn add(&mut self, job: JobId, member: M, bytes: usize, wait: Duration, now: Instant) {
         let empty = || Waiting { members: Vec::new(), bytes: 0, due: None, write_count: 0, last_write_at: now };
         let waiting = self.jobs.entry(job).or_insert_with(empty);
@@ -67,12 +74,14 @@ impl<M> Packs<M> {
         waiting.due = Some(waiting.due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Returns when the next pack is ready, unless something else happens first.
+    /// Returns the earliest time at which some job's waiting attachments should be written. Returns `None` if no write
+    /// can start until something is added or another write ends.
     pub fn next_due(&self) -> Option<Instant> {
         self.jobs.values().filter_map(Waiting::start_time).min()
     }
 
-    /// Returns a pack to write now. Call [`Packs::written`] afterwards.
+    /// Removes and returns a batch of one job's attachments that is due to be written as one blob, if there is one.
+    /// Call [`Packs::written`] afterwards.
     pub fn take_ready(&mut self, now: Instant) -> Option<(JobId, Vec<M>)> {
         let (job, waiting) =
             self.jobs.iter_mut().find(|(_, waiting)| waiting.start_time().is_some_and(|at| at <= now))?;
@@ -92,7 +101,7 @@ impl<M> Packs<M> {
         Some((*job, members))
     }
 
-    /// Records that a write has ended, in whatever way.
+    /// Records that the write of a batch from `take_ready` has ended, whether or not it succeeded.
     pub fn written(&mut self, job: JobId) {
         let waiting = self.jobs.get_mut(&job).expect("a job is kept during its writes");
         waiting.write_count -= 1;

@@ -1,9 +1,12 @@
-//! Packs: the attachments of many results of one job, stored as one blob.
+//! Stores attachments, the small logs and files that arrive with task results. The attachments of many results of one
+//! job are stored as one blob, called a *pack*.
 //!
-//! A result is submitted only once its pack is on a quorum and in the log, so a row never refers to bytes that may be lost.
+//! A result is submitted only once its pack is stored on a quorum of nodes and recorded in the log, so the record of a
+//! finished task never refers to bytes that may be lost.
 //!
-//! Attachments wait in memory meanwhile, and each project has a limit on that. If a project is at its limit, its further
-//! attachments wait in their sessions. Those sessions go on, because their agents may also work for other projects.
+//! Attachments wait in memory meanwhile, and each project has a limit on that memory. If a project is at its limit, its
+//! further attachments wait in their agents' sessions. Those sessions keep handling other messages, because their
+//! agents may also work for other projects.
 
 mod machine;
 
@@ -25,34 +28,38 @@ use tokio::time::Instant;
 
 /// Maximum total size of the attachments that a node holds in memory.
 const WAITING_BYTES_MAX: usize = 512 << 20;
-/// The same for one project, whose packs may be stuck behind its own uploads.
+/// Maximum total size of one project's attachments that a node holds in memory. It leaves room for other projects,
+/// since storing a project's attachments may be held up by its own uploads.
 const PROJECT_WAITING_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
-/// The same for the attachments that wait in one session. An agent that keeps to the protocol sends fewer.
+/// Maximum total size of the attachments that wait in one agent session because their project is at its limit. An agent
+/// that follows the protocol never reaches it.
 const SESSION_WAITING_BYTES_MAX: usize = 2 * ATTACHMENTS_IN_FLIGHT_BYTES;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const _: () = assert!((machine::FULL_BYTES + ATTACHMENT_BYTES_MAX) as u64 <= forge_tasks::command::PACK_BYTES_MAX);
 
-/// Why an attachment has no place.
+/// Why the attachment of a result, its small logs and files, could not be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PackError {
     JobEnded,
-    /// This node cannot store it, so the agent should send it to another.
+    /// This node cannot store the attachment, so the agent should send it to another node.
     Unavailable,
 }
 
-/// Packs the attachments that arrive in all of a node's sessions.
+/// Collects the small logs and files that arrive with results in all of a node's sessions, and stores those of each job
+/// in combined blobs, called packs.
 pub(super) struct Packer {
     packs: Mutex<Packs<Member>>,
     changed: Notify,
-    /// Has a permit for each byte of [`WAITING_BYTES_MAX`].
+    /// The memory that is left for waiting attachments: one permit for each free byte of [`WAITING_BYTES_MAX`].
     room: Arc<Semaphore>,
     project_rooms: Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>,
 }
 
 struct Member {
     contents: Bytes,
-    /// Closed if the session has ended. The agent then sends its result again.
+    /// Tells the session where the attachment was stored. The channel is closed if the session has ended, and the agent
+    /// then sends its result again.
     reply: oneshot::Sender<Result<Place, PackError>>,
     _room: [OwnedSemaphorePermit; 2],
 }
@@ -64,13 +71,14 @@ impl Default for Packer {
     }
 }
 
-/// Returns the room for the attachments that wait in one session.
+/// Returns a semaphore with one permit for each byte of attachments that may wait in one agent session.
 pub(super) fn waiting_room() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(SESSION_WAITING_BYTES_MAX))
 }
 
 impl Packer {
-    /// Queues the attachment of a task that ran for `duration`, and returns its future place.
+    /// Queues the attachment of a task that ran for `duration`. The future resolves to the blob and offset at which the
+    /// attachment was stored.
     ///
     /// Call [`Packer::flush`] once the other results that have arrived with it are queued too. `session_room` is
     /// the session's [`waiting_room`].
@@ -91,7 +99,8 @@ impl Packer {
         }
     }
 
-    /// Queues an attachment as soon as its project has room. It then waits up to `wait` for others to share its pack.
+    /// Queues an attachment as soon as its project is below its memory limit. The attachment then waits up to `wait`
+    /// for others to be stored in the same blob.
     fn add_of_project(
         self: &Arc<Self>,
         (project, job): (ProjectId, JobId),
@@ -121,7 +130,8 @@ impl Packer {
         rooms.entry(project).or_insert_with(|| Arc::new(Semaphore::new(PROJECT_WAITING_BYTES_MAX))).clone()
     }
 
-    /// Adds an attachment to its job's next pack, unless the whole node has no room.
+    /// Adds an attachment to the next blob that is written for its job. The future fails with `PackError::Unavailable`
+    /// if the node's memory for attachments is full.
     fn queue(
         &self,
         job: JobId,
@@ -143,12 +153,12 @@ impl Packer {
         async { place.await.unwrap_or(Err(PackError::Unavailable)) }
     }
 
-    /// Has the packs that are due written.
+    /// Wakes the background task, so that it writes the queued attachments that are due.
     pub fn flush(&self) {
         self.changed.notify_one();
     }
 
-    /// Writes packs until the future is dropped.
+    /// Writes the queued attachments as combined blobs when they are due, until the future is dropped.
     pub async fn run(self: Arc<Packer>, hub: Hub, store: BlobStore) {
         let mut writes = FuturesUnordered::new();
         let mut timer = LazyTimer::default();
@@ -178,7 +188,7 @@ impl Packer {
     }
 }
 
-/// Why one try to store a pack has failed.
+/// Why one attempt to store a blob of combined attachments has failed.
 enum WriteError {
     OverQuota,
     Transient,
@@ -192,7 +202,8 @@ struct PackWriter<'a> {
 }
 
 impl PackWriter<'_> {
-    /// Stores a pack, and tells each member its place. Keeps trying for as long as any of them is waiting.
+    /// Stores attachments as one blob, and tells each one's session where in the blob it is. Keeps retrying for as long
+    /// as any of the sessions is still waiting.
     async fn write(&self, members: Vec<Member>) {
         let mut packs = vec![members];
         while let Some(mut members) = packs.pop() {
@@ -217,7 +228,7 @@ impl PackWriter<'_> {
         }
     }
 
-    /// Writes a blob, replicates it and records it as a pack of the job.
+    /// Writes and replicates a blob of combined attachments, and records in the log that it belongs to the job.
     async fn store(&self, contents: Vec<u8>) -> Result<Digest, WriteError> {
         let job = self.job;
         let project = self.hub.read(|world| Some(world.jobs.unfinished(job)?.project()));
@@ -244,14 +255,16 @@ impl PackWriter<'_> {
                 WriteError::Final(PackError::Unavailable)
             }
             error => {
-                tracing::debug!(job = %self.job, %error, "failed to store a pack; will retry");
+                tracing::debug!(job = %self.job, %error, "failed to store the small logs and files that arrived with \
+                    task results; will retry");
                 WriteError::Transient
             }
         }
     }
 }
 
-/// Sends each member the answer for its offset in the pack.
+/// Sends each attachment's session the outcome of the write. `answer` computes it from the attachment's offset in the
+/// combined blob.
 fn reply(members: Vec<Member>, answer: impl Fn(u64) -> Result<Place, PackError>) {
     let mut offset = 0;
     for member in members {

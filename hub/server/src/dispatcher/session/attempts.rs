@@ -23,7 +23,7 @@ impl<C: Connection> Session<'_, C> {
     /// Opens a stream for a lease and sends its assignment: at once if flow control allows, or else in the background.
     pub(super) fn open(&mut self, lease: LeaseId) {
         let Some((spec, assign)) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
-            tracing::error!(%lease, "failed to build assignment");
+            tracing::error!(%lease, "failed to build the assignment to send to the agent; failing the attempt");
             self.fail(lease, FailureCode::NotDispatchable);
             return;
         };
@@ -141,7 +141,8 @@ impl<C: Connection> Session<'_, C> {
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
         match decode_response(bytes).map(|response| response.map(AgentToHub::into_current)) {
             Ok(Some(AgentToHub::Answer { question, bytes, attachment })) => {
-                // An answer to another question would make the whole log fail its audit.
+                // The agent signs the assignment's digest with its result. Recording a result for a different
+                // assignment would make the whole log fail its audit.
                 let asked = self.hub.read(|world| world.question(lease, self.hub.adapters()));
                 if asked.is_some_and(|asked| asked != question) {
                     return self.fail(lease, FailureCode::QuestionMismatch);
@@ -191,7 +192,8 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Passes a checked result to the state machine. If it is valid, its attachment is stored first.
+    /// Passes a checked result to the session's state machine. If the result is valid, the small logs and files that
+    /// came with it (`attachment`) are stored first.
     fn deliver(&mut self, delivery: Delivery, attachment: Option<Attachment>) {
         match attachment {
             Some(attachment) if delivery.checks.bits == 0 && self.machine.holds(delivery.lease) => {

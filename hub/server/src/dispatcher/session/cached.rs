@@ -1,4 +1,5 @@
-//! Tells an agent which of its cached blobs have been deleted. The agent asks, so it does not matter how long it was offline.
+//! Tells an agent which of its cached blobs have been deleted. The agent asks, rather than being notified of each
+//! deletion, so it misses none however long it was offline.
 
 use super::Session;
 use crate::storage::blobs::Grant;
@@ -21,7 +22,7 @@ impl<C: Connection> Session<'_, C> {
             return;
         }
         self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
-        // Narrow both lists to what the hub has deleted. Without a valid grant, everything listed is evicted.
+        // Narrow both lists to what the hub has deleted. Without a validly signed query, everything listed is evicted.
         if let Some(project) = self.project_granted(&write_query) {
             // Report only on the blobs of finished jobs. An agent that could find out which blobs an unfinished job has
             // written could tell whether its own shard is a spot check.
@@ -39,8 +40,9 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Returns the project that `query` names, if the agent has ever had access to it. A session verifies that once for
-    /// each project, because a signature costs more than all of the agent's other reports.
+    /// Returns the project that a signed blob query names, if the signature shows that this agent once had access to
+    /// it. A session verifies that only once for each project, because checking a signature costs more than handling
+    /// all of the agent's other reports.
     fn project_granted(&mut self, query: &str) -> Option<ProjectId> {
         let (Grant { project, .. }, _) = Grant::read(query)?;
         if !self.granted_projects.contains(&project) {

@@ -73,7 +73,7 @@ impl<C: Connection> Session<'_, C> {
         }
         self.send_raised_times(&shards).await;
         self.repeat_move_requests(&shards).await;
-        // The agent or this session may have missed an order.
+        // Repeat any orders to preempt these tasks, in case the agent or this session has missed one.
         self.send_preemptions(shards.iter().map(|(lease, _)| *lease).collect()).await;
     }
 
@@ -90,7 +90,8 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Asks again for the reported tasks that should move, in case the agent or this session has missed the request.
+    /// Asks the agent again to hand back those of its reported tasks that the scheduler wants to move to another agent,
+    /// in case the agent or this session has missed the first request.
     async fn repeat_move_requests(&mut self, shards: &[(LeaseId, u16)]) {
         let mut leases = Vec::from_iter(shards.iter().map(|(lease, _)| *lease));
         self.hub.read(|world| leases.retain(|lease| world.scheduler.attempts().move_target(*lease).is_some()));
@@ -99,9 +100,10 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Tells the agent of the raised time limits that this session has not sent yet.
+    /// Tells the agent about the tasks whose time limits have been increased, unless this session has already done so.
     ///
-    /// They follow from the state and not from an event, so an agent that was away hears of them from its next node.
+    /// The limits are read from the state rather than from events, so an agent that was disconnected learns of them
+    /// from the next node that it connects to.
     async fn send_raised_times(&mut self, shards: &[(LeaseId, u16)]) {
         let raised: BTreeMap<LeaseId, DurationMs> = self
             .hub
@@ -119,7 +121,7 @@ impl<C: Connection> Session<'_, C> {
         self.push(async move {
             dispatcher.next_group_commit().await;
             if let Err(error) = dispatcher.hub.command(Command::Fact(fact)).await {
-                tracing::debug!(?error, "report not recorded");
+                tracing::debug!(?error, "failed to record an agent's report in the log");
             }
             StreamResult::NothingToDo
         });
@@ -132,7 +134,8 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Submits the result of a stopped task, or tells the agent at once to discard it.
+    /// Submits the final upload of a stopped task, which says where its logs and checkpoint are. If the hub does not
+    /// expect it, or it is too large, tells the agent at once to discard it.
     pub(super) async fn handle_salvaged(&mut self, lease: LeaseId, bytes: Vec<u8>) {
         // The lease must have ended, but so recently that the agent may still upload for it.
         let is_expected =
@@ -148,7 +151,8 @@ impl<C: Connection> Session<'_, C> {
         self.send_control(&HubToAgent::SalvageAck { lease }).await;
     }
 
-    /// Records the progress of the agent's work attempts. `shards` is sorted by lease.
+    /// Records how far the agent's shards have got, for progress bars. Spot checks are left out. `shards` is sorted by
+    /// lease.
     fn record_progress(&self, shards: &[(LeaseId, u16)]) {
         let now = self.hub.clock().now();
         let reports = self.hub.read(|world| {

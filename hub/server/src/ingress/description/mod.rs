@@ -1,7 +1,7 @@
 //! The parts of the OpenAPI description that do not come from the handlers.
 //!
-//! The description is more than documentation. Each request's query parameters, permission and deadline are looked up
-//! in it, so those cannot differ from what it says.
+//! The description is more than documentation. The server looks up each request's query parameters, permission and
+//! deadline in it, so the API's behaviour cannot differ from its description.
 
 mod examples;
 mod parameters;
@@ -67,7 +67,8 @@ pub fn complete(derived: &OpenApi) -> Value {
     description
 }
 
-/// Moves the permission that a handler names to `x-permission`, and lists the scopes that can grant it in its place.
+/// Rewrites an operation's `security` entry. The permission that the handler names there moves to `x-permission`, and
+/// is replaced by the API key scopes that can grant it.
 fn describe_permission(operation: &mut Value) {
     let schemes = operation["security"].as_array_mut().expect("every operation declares its security");
     let Some(named) = schemes.pop_if(|scheme| scheme.get("key").is_some()) else { return };
@@ -84,7 +85,8 @@ fn describe_permission(operation: &mut Value) {
     operation["x-permission"] = permission.name().into();
 }
 
-/// Adds the error responses. A response without its own description uses that of its schema.
+/// Adds the generic error responses to an operation. Any response without a description gets the description of its
+/// schema.
 fn describe_responses(operation: &mut Value, schemas: &Value) {
     let responses = &mut operation["responses"];
     for response in responses.as_object_mut().into_iter().flat_map(|responses| responses.values_mut()) {

@@ -1,9 +1,11 @@
-//! The parameters and headers that many operations accept, and the descriptions of those that handlers only name.
+//! OpenAPI descriptions of the parameters and headers that many operations accept, and default descriptions for
+//! parameters that a handler declares without one.
 
 use forge_api::fingerprint::IDEMPOTENCY_KEY_BYTES_MAX;
 use serde_json::{Value, json};
 
-/// Reads that do not accept `at`, because they are not derived from the state at one log index.
+/// The `GET` routes that do not accept the `at` parameter for reading a past state, because their responses are not
+/// derived from the state at one log index.
 const WITHOUT_AT: [&str; 11] = [
     "/v1/jobs/{id}/archive",
     "/v1/jobs/{id}/watch",
@@ -59,7 +61,8 @@ pub fn shared() -> Value {
             "Forge-Version",
             "header",
             text(),
-            "The release of one of our own clients, as in `0.4.0; format=4`. Other clients should leave it out",
+            "The client's release, which Forge's own clients send, as in `0.4.0; format=4`. Other clients should leave \
+             it out",
         ),
         (
             "X-Request-Id",
@@ -90,7 +93,8 @@ pub fn shared() -> Value {
     parameters.into_iter().map(describe).collect()
 }
 
-/// Adds the parameters that the ingress layer handles on behalf of an operation, and describes those that lack a text.
+/// Adds to an operation the common parameters that the server handles for all handlers, and gives a default description
+/// to each parameter that has none.
 pub fn complete(method: &str, path: &str, operation: &mut Value) {
     let mut parameters = operation["parameters"].as_array().cloned().unwrap_or_default();
     for parameter in parameters.iter_mut().filter(|parameter| parameter.get("description").is_none()) {
@@ -141,16 +145,19 @@ fn ignores_idempotency_key(path: &str) -> bool {
         || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer")
 }
 
-/// Returns the description of a parameter that means the same wherever the route `path` or its siblings have it.
+/// Returns the default description of the parameter `name` on the route `path`, for parameters that mean the same on
+/// many routes.
 ///
 /// # Panics
-/// If there is none, in which case the handler has to describe the parameter.
+/// If the parameter has no default description. The handler then has to describe it.
 fn usual_description(path: &str, name: &str) -> &'static str {
     let resource = path.split('/').nth(2).unwrap_or_default();
     match (name, resource) {
         ("id", "jobs") => "The job's ID, such as `j1842`",
         ("id", "shards") => "The job's ID and the number of its shard or task, such as `j1842.17`",
-        ("id", "attempts") => "The job's ID, the number of its shard or task, and that of the attempt",
+        ("id", "attempts") => {
+            "The job's ID, the number of its shard or task, and the number of the attempt, such as `j1842.17.1`"
+        }
         ("id", "groups") => "The group's ID, which each of its jobs has in `group.id`",
         ("id", "projects") => "The project's ID or name",
         ("id", _) => "The `id` that the object was created or listed with",
@@ -161,13 +168,17 @@ fn usual_description(path: &str, name: &str) -> &'static str {
         ("from", "log") => "Index of the first event",
         ("to", "log") => "Index of the last event",
         ("provider", _) if path.contains("{provider}") => "The provider's ID",
-        ("provider", _) => "Only those of the provider with this ID",
-        ("project", _) => "Only those of the project with this ID or name",
-        ("name" | "label" | "class" | "region" | "host", _) => "Only those in which this field has exactly this value",
-        ("kind" | "trust_level", _) => "Only those in which this field has one of these comma-separated values",
-        ("name_prefix", _) => "Only those whose name starts with this text",
-        ("created_after", _) => "Only those that were created after this RFC 3339 timestamp",
-        ("created_before", _) => "Only those that were created before this RFC 3339 timestamp",
+        ("provider", _) => "List only the items of the provider with this ID",
+        ("project", _) => "List only the items of the project with this ID or name",
+        ("name" | "label" | "class" | "region" | "host", _) => {
+            "List only the items in which this field has exactly this value"
+        }
+        ("kind" | "trust_level", _) => {
+            "List only the items in which this field has one of these comma-separated values"
+        }
+        ("name_prefix", _) => "List only the items whose name starts with this text",
+        ("created_after", _) => "List only the items that were created after this RFC 3339 timestamp",
+        ("created_before", _) => "List only the items that were created before this RFC 3339 timestamp",
         ("Range", _) => "One range of bytes, such as `bytes=0-1023`",
         ("Upload-Offset", _) => "How many bytes an interrupted upload has stored. The body continues from there",
         ("Content-Disposition", _) => "Names the file, as in `attachment; filename=\"data.csv\"`",

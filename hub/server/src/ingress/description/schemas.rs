@@ -42,7 +42,8 @@ fn add_specs(schemas: &mut Value) {
     *added = json!({"description": added["description"], "anyOf": specs});
 }
 
-/// Adds the alternatives that [`shorthand`] expands.
+/// Adds the short forms that a job submission may use, such as `"verify": "critical"`, to the schemas. See
+/// [`shorthand`].
 fn add_short_forms(schemas: &mut Value) {
     let mode = json!({"type": "string", "enum": ["none", "standard", "critical"]});
     let mode_with_number = json!({"type": "string", "pattern": "^(redundant|quorum):[0-9]{1,3}$"});
@@ -100,15 +101,16 @@ fn types_of(schema: &Map<String, Value>) -> Vec<&str> {
     }
 }
 
-/// Says so if an object may have any fields. Some generators would otherwise allow none.
+/// Sets `additionalProperties` on an object schema that lists no properties. Some client generators would otherwise
+/// allow no fields at all.
 fn allow_any_fields(schema: &mut Map<String, Value>) {
     if types_of(schema).contains(&"object") && !schema.contains_key("properties") {
         schema.entry("additionalProperties").or_insert(true.into());
     }
 }
 
-/// Replaces the keyword `default`. Generators take it to mean that a field is always present, and then make a request
-/// spell out every default.
+/// Moves a schema's `default` into its description and into `x-default`. Client generators take `default` to mean that
+/// a field is always present, and would then make every request spell out all defaults.
 fn move_default_to_description(schema: &mut Map<String, Value>) {
     let Some(default) = schema.remove("default") else { return };
     let description = schema.get("description").and_then(Value::as_str).unwrap_or_default();

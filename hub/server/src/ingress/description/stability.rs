@@ -13,7 +13,7 @@ const INTERNAL_OPERATIONS: &[&[&str]] = &[
     &["listChanges", "getTaskFiles", "getTaskInputs", "getTaskInvocation"],
     // The Python client
     &["listValues", "retireWorkers"],
-    // Joining a project, and letting one's jobs run in place
+    // Joining a project, and letting a user's jobs run directly in that user's own folders
     &["acceptInvitation", "claimAgent", "trustProvider", "distrustProvider"],
     // Agents and pools
     &["getBlobBlockHashes", "listPools", "pollPool"],
@@ -33,7 +33,8 @@ const UNSTABLE_FIELDS: &[(&str, &[&str])] = &[
     ("Job", &["metadata", "plan_digest"]),
 ];
 
-/// The `null` kind exists for benchmarks, and the spec of a Python job is private to the Python client.
+/// The schemas that are marked as unstable. The `null` kind exists for benchmarks, and the spec of a Python job is
+/// private to the Python client.
 const UNSTABLE_SCHEMAS: [&str; 4] = ["NullJobRequest", "NullSpec", "NullResult", "PythonSpec"];
 
 /// Adds `x-stability` to every operation of an OpenAPI description, and to the unstable fields and schemas.

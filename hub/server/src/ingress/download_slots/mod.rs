@@ -1,7 +1,8 @@
-//! Lets the large downloads of a job's tasks take turns, so that the first machines start early when the link is the
-//! limit.
+//! Makes the large downloads of a job's tasks take turns. If the node's network link is the bottleneck, the first
+//! machines then get their inputs and start early, instead of all machines finishing late together.
 //!
-//! A *receiver* is one assignment to an agent, and the earliest are served first. Jobs do not wait for each other.
+//! A *receiver* is one assignment of tasks to an agent. It may download at full speed while it has a *slot*, and the
+//! earliest assignments get the slots first. Jobs do not wait for each other.
 
 mod width;
 
@@ -20,23 +21,28 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use width::{Sample, Width};
 
-/// A download needs a slot if its blob, and the range that it asks for, have these sizes.
+/// A download has to take turns with its job's other downloads only if its blob has at least this size, and it asks for
+/// at least `RANGE_BYTES_MIN`.
 const BLOB_BYTES_MIN: u64 = 8 << 20;
 const RANGE_BYTES_MIN: u64 = 256 << 10;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A download without a slot gets a few bytes this often, so that neither its agent nor a proxy gives up on it.
+/// A download that is waiting for its turn gets a few bytes this often, so that neither its agent nor a proxy gives up
+/// on it.
 const TRICKLE_INTERVAL: Duration = Duration::from_secs(10);
 const TRICKLE_BYTES: usize = 256;
-/// A download is sent in pieces, whose size follows its rate, so that little is left in buffers when its slot ends.
+/// A download is sent in pieces of at least this size. Their size adapts to the download's speed, so that little is
+/// left in buffers when its turn ends.
 const PIECE_BYTES_MIN: usize = 16 << 10;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 const PIECE_TIME: Duration = Duration::from_millis(50);
-/// A job's figures are kept for this long without a download, because an agent asks for one range after another.
+/// How long a job's download statistics are kept while it has no download. An agent asks for one range after another,
+/// so short gaps are normal.
 const JOB_LINGER: Duration = Duration::from_secs(2);
-/// The weight of each sample in a job's rate.
+/// The weight of each new sample in the moving average of a job's download rate.
 const RATE_WEIGHT: f64 = 0.2;
 
-/// The large downloads of tasks on one node. Cheap to clone.
+/// Decides which of the tasks' large downloads from this node may proceed, and which have to wait for their turn. Cheap
+/// to clone.
 #[derive(Clone, Default)]
 pub struct DownloadSlots(Arc<Mutex<State>>);
 
@@ -47,7 +53,8 @@ struct State {
 
 #[derive(Default)]
 struct JobDownloads {
-    /// By the event that assigned their tasks.
+    /// The assignments whose tasks are downloading, keyed by the index of the assigning event. The earliest are served
+    /// first.
     receivers: BTreeMap<EventIndex, Receiver>,
     width: Width,
     sent_bytes: u64,
@@ -70,7 +77,8 @@ impl JobDownloads {
         }
     }
 
-    /// Adjusts the rate and the slots to what has been sent in the `time` since the last call.
+    /// Updates the job's download rate, and the number of assignments that may download at once, from what has been
+    /// sent in the `time` since the last call.
     fn sample(&mut self, time: Duration) {
         let bytes = self.sent_bytes - std::mem::replace(&mut self.sampled_bytes, self.sent_bytes);
         let rate = bytes as f64 / time.as_secs_f64();
@@ -98,7 +106,8 @@ impl JobDownloads {
 }
 
 impl State {
-    /// Samples each job's downloads, and returns what it is fetching.
+    /// Updates each job's download statistics for the `time` since the last call, forgets idle jobs, and returns the
+    /// statistics of the others.
     fn sample(&mut self, time: Duration) -> BTreeMap<JobId, Fetching> {
         self.jobs.values_mut().for_each(|job| job.sample(time));
         self.jobs.retain(|_, job| job.idle_time < JOB_LINGER);
@@ -107,12 +116,14 @@ impl State {
 }
 
 impl DownloadSlots {
-    /// Returns whether a task's download of `range_bytes` of a blob needs a slot.
+    /// Returns whether a task's download of `range_bytes` of a blob is large enough that it has to take turns with the
+    /// job's other downloads.
     pub fn applies(blob_bytes: u64, range_bytes: u64) -> bool {
         blob_bytes >= BLOB_BYTES_MIN && range_bytes >= RANGE_BYTES_MIN
     }
 
-    /// Passes on the `chunks` of a download during the slots of the tasks that the event `assigned` has leased.
+    /// Wraps the `chunks` of a download so that they flow at full speed only while it is this download's turn.
+    /// `assigned` is the event that leased the downloading task, and earlier assignments go first.
     pub fn pace(&self, hub: &Hub, job: JobId, assigned: EventIndex, caller: Option<Caller>, chunks: Parts) -> Parts {
         let mut state = self.state();
         if state.jobs.is_empty() {
@@ -157,7 +168,7 @@ impl DownloadSlots {
     }
 }
 
-/// One response that needs a slot.
+/// One large download response, which is sent at full speed only while it is its turn among the job's downloads.
 struct Download {
     slots: DownloadSlots,
     job: JobId,
@@ -168,12 +179,13 @@ struct Download {
     /// What is left of the last chunk.
     rest: Bytes,
     piece_bytes: usize,
-    /// When the last piece was handed to the HTTP server, and a channel that closes once that has sent it.
+    /// When the last piece was handed to the HTTP server, and a channel that closes once the server has sent the piece.
     unsent: Option<(Instant, oneshot::Receiver<()>)>,
 }
 
 impl Download {
-    /// Waits until the last piece has been sent and this download has a slot, and returns the next piece.
+    /// Waits until the last piece has been sent and it is this download's turn, and returns the next piece. If the turn
+    /// does not come within `TRICKLE_INTERVAL`, returns just a few bytes to keep the connection alive.
     async fn next(mut self) -> io::Result<Option<(Bytes, Download)>> {
         while self.rest.is_empty() {
             let Some(chunk) = self.chunks.next().await else { return Ok(None) };

@@ -1,21 +1,26 @@
-//! Finds how many of a job's receivers it takes to fill its share of the node's link.
+//! Finds how many of a job's *receivers* (assignments whose tasks are downloading inputs) have to be served at once to
+//! use the job's whole share of the node's bandwidth.
 //!
-//! Nobody tells a node what its link can carry, or who limits a download. So it lets everyone download for a moment and
-//! measures the total. It then serves one receiver, and more for as long as the total stays below that.
+//! A node does not know its link's capacity, nor whether it or the agent limits a download. So it lets all receivers
+//! download for a moment, and measures their total rate. It then serves one receiver, and adds more for as long as the
+//! total stays below the measured rate.
 
 use std::time::Duration;
 
-/// A measurement starts this long after the downloads have last become more numerous, because a new connection fills
-/// its buffers faster than the link could. It starts after [`WARM_UP_MAX`] in any case.
+/// The measurement of the total download rate starts only this long after the number of downloads has last grown,
+/// because a new connection fills its buffers faster than the link could carry. The delay is extended no further once
+/// [`WARM_UP_MAX`] has passed.
 const WARM_UP: Duration = Duration::from_secs(1);
 const WARM_UP_MAX: Duration = Duration::from_secs(10);
 const MEASURED_SECONDS: f64 = 2.0;
-/// The link is measured again after this long.
+/// The link's bandwidth is measured again after this long.
 const CYCLE: Duration = Duration::from_secs(30);
-/// Limiting the slots may cost the rest of the measured rate, and once the bytes of [`SLACK_SECONDS`].
+/// While downloads take turns, they must together reach this fraction of the measured bandwidth. If they fall behind
+/// that by more than [`SLACK_SECONDS`] worth of bytes, more of them are served at once.
 const RATE_SHARE_MIN: f64 = 0.9;
 const SLACK_SECONDS: f64 = 0.5;
-/// What a download that has been paused may still have in buffers. It takes up the link without being counted.
+/// An estimate of the bytes that a paused download may still have in network buffers. They use the link's bandwidth
+/// without being counted as sent.
 const BUFFERED_BYTES: f64 = 131_072.0;
 
 /// What has happened to a job's downloads since the last sample.
@@ -23,7 +28,7 @@ const BUFFERED_BYTES: f64 = 131_072.0;
 pub(super) struct Sample {
     pub time: Duration,
     pub sent_bytes: u64,
-    /// The number of the job's receivers.
+    /// The number of the job's assignments whose tasks are downloading, or waiting to.
     pub contender_count: usize,
     pub download_count: usize,
     pub paused_download_count: usize,
@@ -35,12 +40,12 @@ pub(super) struct Width {
     /// The number of downloads when the warm-up last began, and the `age` at which it ends.
     download_count: usize,
     warm_at: Duration,
-    /// `None` during the measurement.
+    /// How many assignments may download at once. `None` while the bandwidth is being measured, when all of them may.
     limit: Option<usize>,
     measured: Throughput,
-    /// Since the limit was last changed.
+    /// The throughput since `limit` was last changed.
     current: Throughput,
-    /// How many bytes less have been sent than without slots.
+    /// By how many bytes the downloads have fallen behind the rate that they should reach, as a result of taking turns.
     deficit: f64,
 }
 
@@ -62,7 +67,8 @@ impl Throughput {
 }
 
 impl Width {
-    /// Returns how many receivers are served.
+    /// Returns how many of the job's assignments may download at once. There is no limit while the bandwidth is being
+    /// measured.
     pub fn limit(&self) -> usize {
         self.limit.unwrap_or(usize::MAX)
     }
@@ -88,7 +94,7 @@ impl Width {
         }
     }
 
-    /// Serves more receivers if the present ones leave the link idle.
+    /// Lets more assignments download at once if the current ones leave too much of the measured bandwidth unused.
     fn widen_if_behind(&mut self, limit: usize, sample: Sample) {
         let link_rate = self.measured.bytes_per_s();
         self.current.add(sample);

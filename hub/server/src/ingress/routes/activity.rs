@@ -5,7 +5,9 @@ use crate::ingress::response::ApiResult;
 use forge_api::activity::{Activity, Minute};
 use forge_event::Permission;
 
-/// Returns per-minute counts of completed shards and jobs for the last hour and, for the whole cluster, of checks.
+/// Returns per-minute counts of completed shards and jobs for the last hour.
+///
+/// With `all`, the counts cover the whole cluster, and include spot checks.
 #[utoipa::path(get, path = "/v1/activity", operation_id = "getActivity", tag = "jobs", params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`")),
     responses((status = 200, body = Activity)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {

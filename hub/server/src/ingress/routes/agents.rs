@@ -31,9 +31,9 @@ use forge_protocol::token::{Token, TokenKind};
 #[utoipa::path(get, path = "/v1/agents", operation_id = "listAgents", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
-        ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "ID of the token with which they enrolled"),
-        ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
-        ("under_review" = Option<bool>, Query, description = "Filter on whether the agent has `reviews`"),
+        ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "List only the agents that enrolled with the token that has this ID"),
+        ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as is usual for its CPU class"),
+        ("under_review" = Option<bool>, Query, description = "Filter on whether the agent has earnings that are under review, which `reviews` lists"),
         PageParams),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["list-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
@@ -113,7 +113,8 @@ pub async fn tasks(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Creates an enrolment token for one agent, or a reusable one for a fleet.
 ///
-/// A provider key can create tokens only for its own provider, and not for anchors.
+/// A provider's API key can create tokens only for its own provider. It cannot create one for an anchor, which is an
+/// agent that the operator trusts to settle disputes.
 #[utoipa::path(post, path = "/v1/agents/enrolments", operation_id = "inviteAgent", tag = "agents",
     request_body = EnrolmentRequest, responses((status = 201, body = Enrolment)), security(("key" = ["manage-agents"])))]
 pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
@@ -127,7 +128,8 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
         applied.unwrap_or_else(|| hub.read(|world| bodies::enrolment(id, &EnrolmentRecord::new(fact), world, now)));
-    // A replayed request gets no token: the log has only the original's digest, and the one made above is not valid.
+    // A repeated request gets no token. The log has only the digest of the original token, and the new token made above
+    // is not valid.
     enrolment.token = if committed.replayed { None } else { Some(token.encode()) };
     Ok(request.created(&committed, None, &enrolment))
 }
@@ -169,7 +171,8 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
 /// Drains an agent.
 ///
 /// The agent finishes its current shards and receives no new ones until the drain is lifted, even if it restarts. An
-/// offline agent can be drained too. A provider key cannot drain an anchor, or replace an operator's drain.
+/// offline agent can be drained too. A provider's API key cannot replace an operator's drain, or drain an anchor (an
+/// agent that the operator trusts to settle disputes).
 #[utoipa::path(post, path = "/v1/agents/{id}/drain", operation_id = "drainAgent", tag = "agents", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Agent)), security(("key" = ["manage-agents"])))]
 pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -193,8 +196,9 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Retires an agent for good.
 ///
-/// The agent is disconnected, and its key stops working. Its results stay valid, and its held earnings become payable on
-/// their dates. Until then, it can still be quarantined or lose a verdict, like any agent that is offline.
+/// The agent is disconnected, and its key stops working. Its results stay valid, and the earnings that are still held
+/// back become payable on their usual dates. Until then, it can still be quarantined or be proven wrong, like any agent
+/// that is offline.
 #[utoipa::path(post, path = "/v1/agents/{id}/retire", operation_id = "retireAgent", tag = "agents",
     params(("id" = String, Path)), responses((status = 200, body = Agent)), security(("key" = ["manage-agents"])))]
 pub async fn retire(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -260,9 +264,11 @@ pub async fn settle(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     respond_with_agent(&request, agent, committed.replayed)
 }
 
-/// Lets an outvoted agent have a project's unchecked work again.
+/// Lets an outvoted agent run a project's unverified work again.
 ///
-/// Its recalled results stay recalled.
+/// An agent is outvoted when other machines agree on a different result than its own, and the project then gives it
+/// only verified work. This lifts that restriction. The agent's earlier results that were marked as doubtful stay
+/// marked.
 #[utoipa::path(post, path = "/v1/agents/{id}/clear", operation_id = "clearAgent", tag = "agents",
     params(("id" = String, Path)), request_body = ClearanceRequest, responses((status = 200, body = Agent)),
     security(("key" = ["set-policy"])))]

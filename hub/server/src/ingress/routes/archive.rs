@@ -14,9 +14,9 @@ use std::ops::RangeInclusive;
 
 /// Downloads the outputs of a job, or of some of its tasks, as a `.tar.gz` archive.
 ///
-/// For a command, it has the output files of the tasks that succeeded, each at its `saved_path`. For a built-in kind,
-/// it has the result document as `JOB.json`, and the files that the document names. What tasks have printed is not
-/// included. Unpack the archive into an empty folder.
+/// For a command, the archive has the output files of the tasks that succeeded, each at its `saved_path`. For a
+/// built-in kind, it has the result document as `JOB.json`, and the files that the document names. What tasks have
+/// printed is not included. Unpack the archive into an empty folder.
 ///
 /// The job, or each task in `tasks`, must have finished. If anything is left out, `Forge-Warning` says what. A transfer
 /// that fails breaks off without gzip's trailer, so `tar` reports an error too. One archive holds up to about 150,000
@@ -25,7 +25,7 @@ use std::ops::RangeInclusive;
     extensions(("x-request-kind" = json!("long"))),
     params(("id" = String, Path),
         ("tasks" = Option<String>, Query, description = "Only this task, as in `7`, or this inclusive range, as in `0-999`"),
-        ("failed" = Option<bool>, Query, description = "Download what the tasks that did not succeed have left, instead")),
+        ("failed" = Option<bool>, Query, description = "Download the files of the tasks that did not succeed, instead of those that did")),
     responses((status = 200, description = "The archive", content_type = "application/gzip",
         headers(("Forge-Warning" = Option<String>, description = "What the archive lacks, if anything")))),
     security(("key" = ["read-outputs"])))]

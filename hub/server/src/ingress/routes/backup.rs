@@ -59,7 +59,7 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
 /// Downloads a blob of any project, or an archive segment, that a backup lists.
 #[utoipa::path(get, path = "/v1/backup/objects/{digest}", operation_id = "getBackupObject", tag = "cluster",
     extensions(("x-request-kind" = json!("transfer"))),
-    params(("digest" = String, Path), ("Range" = Option<String>, Header), ("consistency" = Option<String>, Query, description = "As for the backup")),
+    params(("digest" = String, Path), ("Range" = Option<String>, Header), ("consistency" = Option<String>, Query, description = "Use `local` to read this node's copy even if there is no leader")),
     responses((status = 200, description = "The object's contents", content_type = "application/octet-stream"),
         (status = 206, description = "The requested range", content_type = "application/octet-stream"),
         (status = 416, description = "The range is outside the object")),

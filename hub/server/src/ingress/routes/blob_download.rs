@@ -22,7 +22,8 @@ use std::time::Duration;
 /// RFC 9530 digests of the response body and of the whole blob.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("content-digest");
 pub const REPR_DIGEST: HeaderName = HeaderName::from_static("repr-digest");
-/// Lifetime of a redirect URL. Kept short because it outlives a revoked API key or an ended lease.
+/// How long a URL that redirects a download to the object store is valid. It is short because the URL keeps working
+/// after the API key is revoked or the lease ends.
 const DIRECT_TTL: Duration = Duration::from_secs(60);
 
 /// Downloads a blob or a byte range of it.
@@ -93,7 +94,7 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
     Ok(with_cache_headers(response, &etag))
 }
 
-/// Serves a range of a stored blob as if it were a blob of its own.
+/// Serves a bundle, which is a byte range of a stored blob that a task may read, as if it were a blob of its own.
 async fn get_bundle(rest: &RestState, request: BlobRequest, bundle: Bundle) -> ApiResult {
     let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bundle.bytes))
     {
@@ -107,7 +108,7 @@ async fn get_bundle(rest: &RestState, request: BlobRequest, bundle: Bundle) -> A
     Ok(response::file(body, range, bundle.bytes))
 }
 
-/// Returns the size of the stored blob that a bundle is part of.
+/// Returns the size of the whole stored blob of which `bundle` is a byte range.
 fn size_of_blob(request: &BlobRequest, bundle: &Bundle) -> Result<u64, ApiError> {
     let blob = request.blob(&bundle.digest)?.ok_or_else(|| Problem::not_found(format!("blob {}", bundle.digest)))?;
     Ok(blob.bytes)

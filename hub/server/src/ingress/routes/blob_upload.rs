@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-/// Idle timeout of an upload, which can then be resumed.
+/// An upload is ended if no data arrives for this long. It can then be resumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Uploads a blob with a known digest.
@@ -89,7 +89,11 @@ pub async fn put(
         let mut upload = Upload::admit(request, Some(digest), partial, 0)?;
         if let Some(bytes) = blob_bytes {
             if !upload.request.blobs.join_parts(partial, bytes).map_err(blob_error)? {
-                return Err(Problem::new(Code::DigestMismatch, "the parts are incomplete; nothing was stored").into());
+                return Err(Problem::new(
+                    Code::DigestMismatch,
+                    "the parts of this multi-part upload are incomplete; nothing was stored",
+                )
+                .into());
             }
             // Resuming the upload at its end verifies it.
             reserve_up_to(&upload.request, &mut upload.reservation, bytes)?;
@@ -149,7 +153,8 @@ pub async fn create(State(rest): State<RestState>, request: BlobRequest, body: B
     Upload::admit(request, None, partial, 0)?.run(body, slot).await
 }
 
-/// Returns the fact that records an upload. The name, media type and other headers are ignored if it is from an agent.
+/// Returns the fact that records an upload in the log. If the upload is from an agent, the headers for its name, media
+/// type and lifetime are ignored.
 fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded {
     let uploader = request.lease();
     let client_header = |name: HeaderName| {
@@ -178,7 +183,7 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
     }
 }
 
-/// An upload that has passed the checks that need no body.
+/// An upload that has passed the checks that can be made from its headers, and whose body has yet to be read.
 struct Upload {
     request: BlobRequest,
     dir: Arc<BlobDir>,
@@ -205,13 +210,15 @@ impl Upload {
         let uploaded_bytes = dir.uploaded(&partial.owner(), &partial.digest);
         check_request(&request, declared_bytes)?;
         reservation.check(declared_bytes).map_err(limit_problem)?;
-        // A part that is written in place cannot restart, so its bytes stay on the disk whatever the offset.
+        // A part that is written directly into the blob's file cannot restart, so its bytes stay on the disk whatever
+        // the offset.
         let is_in_place = partial.part.is_some_and(|part| part.blob_bytes.is_some());
         let kept_bytes = if is_in_place { uploaded_bytes } else { from.min(uploaded_bytes) };
         reservation.grow_to(kept_bytes).map_err(limit_problem)?;
         let missing_bytes = declared_bytes.saturating_sub(uploaded_bytes);
-        // A client is told at once that its blob cannot fit. A task's job has to wait instead, which takes a storage
-        // fault of the whole cluster, so a task is turned away only once real bytes have filled the disk.
+        // A client is told at once that its blob cannot fit. A task's job should wait for space instead of failing, and
+        // jobs wait only once the cluster has recorded a storage fault. So a task's upload is refused only after the
+        // disk has really filled up.
         let is_refused = if request.lease().is_some() {
             dir.is_too_full_for(missing_bytes)
         } else {
@@ -223,8 +230,9 @@ impl Upload {
         Ok(Upload { request, dir, expected, partial, from, declared_bytes, reservation })
     }
 
-    /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
-    /// upload, it could leave complete files behind that are neither reserved nor recorded.
+    /// Stores and records the blob in a separate async task, so that a caller that disconnects only interrupts the
+    /// body. If a disconnect cancelled the whole upload, it could leave complete files behind that count towards no
+    /// quota and are not in the log.
     async fn run(self, body: Body, slot: Slot) -> ApiResult {
         let abandoned = CancellationToken::new();
         let _on_drop = abandoned.clone().drop_guard();
@@ -252,7 +260,8 @@ impl Upload {
         let owner = partial.owner();
         let name = &partial.digest;
         let mut length = *from;
-        // The offset has not been checked if another request is uploading this blob. A false one must reserve nothing.
+        // The offset has not been checked if another request is uploading this blob. An offset beyond the stored bytes
+        // must not reserve any quota.
         let is_ahead = *from > dir.uploaded(&owner, name);
         // If a chunk exceeds a limit, the stream can only report `Cut`, so the actual reason is kept here.
         let mut limit_error = None;

@@ -5,9 +5,10 @@ use crate::ingress::response::ApiResult;
 use crate::records;
 use forge_api::blob::Usage;
 
-/// Returns the size of the project's files, and the 100 jobs that hold the most.
+/// Returns the total size of the project's files, and the 100 jobs that use the most storage.
 ///
-/// With `cluster:admin` or `audit:read`, and without `project`, it covers all projects.
+/// If the API key has the scope `cluster:admin` or `audit:read` and the request names no `project`, the response covers
+/// all projects.
 #[utoipa::path(get, path = "/v1/blobs/usage", operation_id = "getBlobUsage", tag = "blobs",
     responses((status = 200, body = Usage)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {

@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Each blob comes with its size and, if it has one, its file name. The outputs of tasks are listed with their tasks
 /// instead.
 #[utoipa::path(get, path = "/v1/blobs", operation_id = "listBlobs", tag = "blobs",
-    params(("job" = Option<String>, Query, description = "Only blobs that this job holds"),
-        ("unused" = Option<bool>, Query, description = "Only blobs that no job holds, or with `false` only the others"),
+    params(("job" = Option<String>, Query, description = "Only blobs that this job references"),
+        ("unused" = Option<bool>, Query, description = "Only blobs that no job references, or with `false` only those that a job does"),
         PageParams),
     responses((status = 200, body = Page<Blob>)), security(("key" = ["use-blobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
@@ -31,7 +31,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["job", "unused"], Direction::Descending)?;
     let job = request.parse_parameter("job", str::parse::<JobId>)?;
     let wants_unused = request.parse_parameter("unused", str::parse::<bool>)?;
-    // Search a fixed view so that a long scan does not block the log.
+    // Search a pinned copy of the state, so that a long scan does not keep new events from being applied.
     request.view().await?.fixed().respond(|world| {
         let blobs = world.tenants.blobs();
         let digests: Box<dyn Iterator<Item = Digest>> = if let Some(job) = job {
@@ -80,8 +80,9 @@ fn in_page_order(
 
 /// Deletes an uploaded blob.
 ///
-/// Fails with `invalid_transition` while an unfinished job uses the blob, or if it belongs to a job as an output or an
-/// implicit upload.
+/// Fails with `invalid_transition` while an unfinished job uses the blob. It also fails if the blob belongs to a job,
+/// either as an output or as an implicit upload, which is an upload that is deleted together with the last job that
+/// uses it.
 #[utoipa::path(delete, path = "/v1/blobs/{digest}", operation_id = "deleteBlob", tag = "blobs",
     params(("digest" = String, Path)), responses((status = 204, description = "The blob was deleted")),
     security(("key" = ["delete-blobs"])))]
@@ -93,8 +94,8 @@ pub async fn delete(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 
 /// Returns which of the given blobs the project does not have.
 ///
-/// Use it to upload only the files that are new. With `claim`, the others are kept for your next job, even if the jobs
-/// that use them now are deleted meanwhile.
+/// Use it to upload only the files that are new. With `claim`, the blobs that the project does have are kept for your
+/// next job, even if the jobs that currently use them are deleted meanwhile.
 #[utoipa::path(post, path = "/v1/blobs/exists", operation_id = "findMissingBlobs", tag = "blobs", request_body = ExistsRequest,
     responses((status = 200, body = MissingBlobs)), security(("key" = ["use-blobs"])))]
 pub async fn exists(request: ApiRequest, body: Body) -> ApiResult {
@@ -122,7 +123,7 @@ async fn pin_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) ->
     let mut existing = BTreeSet::from_iter(digests.iter().copied().filter(|digest| !is_lost(request, digest)));
     request.hub().read(|world| existing.retain(|digest| world.tenants.blobs().visible(project, digest).is_some()));
     if !existing.is_empty() {
-        // A repeated pin only keeps a blob for longer, which is not worth an idempotency key.
+        // Pinning a blob twice only keeps the blob for longer, so this commit needs no idempotency key.
         let origin = RequestOrigin { idempotency: None, ..request.origin(body)? };
         request.commit_as(origin, BlobsClaimed { project, digests: existing.iter().copied().collect() }).await?;
     }

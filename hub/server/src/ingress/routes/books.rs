@@ -16,18 +16,19 @@ use forge_projections::ledger::{Day, EarningsSums, SpendingSums};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A page key has an agent's ID in this many bits, and the day or a position in the others.
+/// The number of bits that an agent's ID takes in a 64-bit pagination key. The remaining bits hold the day of a row, or
+/// the row's position among the rows of that agent.
 const AGENT_BITS: u32 = 44;
 
 /// Lists a provider's earnings by day and agent, newest first.
 ///
 /// The rows say nothing about clients or their jobs. Only a provider's newest 5,000 rows name their agents, and older
-/// ones are summed by day. What was earned before an upgrade from release 0.3 is summed under the day of the upgrade.
+/// rows are summed by day. Earnings from before an upgrade from release 0.3 are summed under the day of the upgrade.
 #[utoipa::path(get, path = "/v1/providers/{id}/earnings", operation_id = "listEarnings", tag = "providers",
     params(("id" = String, Path),
         ("by" = Option<String>, Query, description = "`agent` (the default) for a row per day and agent, or `day` to sum the agents"),
         ("from" = Option<String>, Query, description = "The first day, in UTC"),
-        ("to" = Option<String>, Query, description = "The day after the last"), PageParams),
+        ("to" = Option<String>, Query, description = "The first day to leave out, in UTC"), PageParams),
     responses((status = 200, body = Page<DailyEarnings>)), security(("key" = ["inspect-agents"])))]
 pub async fn earnings(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["by", "from", "to"], Direction::Descending)?;
@@ -49,10 +50,10 @@ pub async fn earnings(request: ApiRequest, Path(id): Path<String>) -> ApiResult 
         .await
 }
 
-/// Lists a provider's held earnings by agent, each with the time at which it becomes payable.
+/// Lists a provider's earnings that cannot be paid out yet, by agent and with the time at which they become payable.
 ///
-/// What an agent earns on one day becomes payable a number of days later that the operator sets, unless the agent is
-/// then quarantined or under review.
+/// The hub holds an agent's earnings back for a number of days that the operator sets. They then become payable, unless
+/// the agent is quarantined or under review at that time.
 #[utoipa::path(get, path = "/v1/providers/{id}/held", operation_id = "listHeldEarnings", tag = "providers",
     params(("id" = String, Path), PageParams),
     responses((status = 200, body = Page<HeldEarnings>)), security(("key" = ["inspect-agents"])))]
@@ -79,12 +80,12 @@ pub async fn held(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Lists a project's spending by day or by user, newest first.
 ///
-/// The totals include jobs that have been deleted, and start with release 0.4. For the spending by job, list the jobs:
-/// their `credits.spent` add up to `charged`.
+/// The totals include jobs that have been deleted, but not spending from before release 0.4. To see the spending of
+/// each job, list the jobs: their `credits.spent` add up to the `charged` of these rows.
 #[utoipa::path(get, path = "/v1/ledger/spending", operation_id = "listSpending", tag = "ledger",
     params(("by" = Option<String>, Query, description = "`day` (the default) or `user`"),
         ("from" = Option<String>, Query, description = "The first day, in UTC"),
-        ("to" = Option<String>, Query, description = "The day after the last"), PageParams),
+        ("to" = Option<String>, Query, description = "The first day to leave out, in UTC"), PageParams),
     responses((status = 200, body = Page<Spending>)), security(("key" = ["read-ledger"])))]
 pub async fn spending(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["by", "from", "to"], Direction::Descending)?;

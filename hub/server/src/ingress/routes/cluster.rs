@@ -30,15 +30,16 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a status waits for fresh reports from the other nodes, before it uses those of the last poll.
+/// How long a request for the cluster's status waits for fresh reports from the other nodes. After that, the response
+/// uses the reports from the last periodic poll.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(400);
-/// How long a removal waits for nodes that are copying files.
+/// How long a request to remove a node waits for the remaining nodes to finish copying files, before it is refused.
 const SYNC_WAIT: Duration = Duration::from_secs(1);
 
 /// Returns the status of the cluster as seen by this node.
 ///
-/// It names the leader, gives the state of each node, and says how many more may fail. To ask a node that has no
-/// leader, add `consistency=local`.
+/// The response names the leader, gives the state of each node, and says how many more nodes may fail without stopping
+/// the cluster. To ask a node that has no leader, add `consistency=local`.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
     params(("consistency" = Option<String>, Query, description = "Use `local` to get a response even if there is no leader")),
     responses((status = 200, body = Cluster)), security(("key" = ["observe-cluster"])))]
@@ -103,15 +104,17 @@ fn cluster(request: &ApiRequest, world: &World, health: &ClusterHealth<'_>) -> C
 fn warnings(rest: &RestState, world: &World, health: &ClusterHealth<'_>) -> Vec<String> {
     let mut warnings = health.warnings();
     if let Some(count) = world.cluster.awaited_voter_count() {
-        warnings.push(format!("The cluster is still forming, and accepts no work until all of its {count} nodes vote"));
+        warnings.push(format!(
+            "The cluster is still forming, and accepts no work until all of its {count} nodes are voters"
+        ));
     }
     warnings.extend(bodies::outages(world));
     warnings.extend(rest.peers.disk_warning());
     // Do not advise adding a third node while one is catching up.
     let is_growing = health.leader.is_some() && world.cluster.members().count() > 2;
     if health.status.voters().len() == 2 && !is_growing {
-        let without_leader = "The two nodes need each other: start the other one or, if it is lost for good, recover \
-                              the cluster from this one, as the manual describes under \"Loss of quorum\"";
+        let without_leader = "The two nodes need each other to elect a leader: start the other node or, if it is lost \
+            for good, recover the cluster from this one, as the manual describes under \"Loss of quorum\"";
         warnings.push(if health.leader.is_some() { TWO_NODES_WARNING } else { without_leader }.into());
     }
     for (node, _) in world.cluster.members() {
@@ -123,15 +126,22 @@ fn warnings(rest: &RestState, world: &World, health: &ClusterHealth<'_>) -> Vec<
         }
     }
     if let Some(barrier) = world.cluster.versions().barrier() {
-        warnings.push(format!("Writes are paused until most nodes run release {}", barrier.release));
+        warnings.push(format!(
+            "Writes are paused until most nodes run release {}, because an upgrade is in progress",
+            barrier.release
+        ));
     }
     warnings.extend(world.cluster.members().filter_map(|(node, _)| upgrade::mismatch(&rest.peers, node)));
     let now = rest.hub.clock().now();
     let timeline = world.cluster.timeline();
-    // A jump of the date postpones retention. Warn only if the jump is large enough for that to matter.
+    // A forward jump of the date postpones the deletion of expired data. Warn only if the jump is large enough for that
+    // to matter.
     if now.since(timeline.confirmed(now)) > CONFIRMATION_TIME {
         let until = timeline.confirmation_of(now);
-        warnings.push(format!("The date has jumped ahead or the hub was down; retention catches up at {until}"));
+        warnings.push(format!(
+            "The date has jumped ahead or the hub was down, so expired data is deleted late; retention catches up at \
+             {until}"
+        ));
     }
     warnings.extend(bodies::pool_warnings(world));
     warnings
@@ -149,7 +159,7 @@ fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     Some(Damage { events, blobs, lost })
 }
 
-/// What this node knows about the members.
+/// What this node knows about the cluster's other nodes and itself, from which it builds the list of members.
 struct View<'v> {
     rest: &'v RestState,
     health: &'v ClusterHealth<'v>,
@@ -247,7 +257,8 @@ pub async fn list_tokens(request: ApiRequest) -> ApiResult {
 
 /// Revokes a join token that has not been used.
 ///
-/// No node can join with the token afterwards. To get rid of a node that has joined, remove that node.
+/// No node can join with the token afterwards. Revoking does not affect a node that has already joined; remove that
+/// node instead.
 #[utoipa::path(delete, path = "/v1/cluster/tokens/{id}", operation_id = "revokeJoinToken", tag = "cluster",
     params(("id" = String, Path)), responses((status = 200, body = JoinToken)), security(("key" = ["operate-cluster"])))]
 pub async fn revoke_token(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -272,8 +283,8 @@ fn join_token(world: &World, invite: &Invite) -> JoinToken {
 
 /// Removes a node from the cluster permanently.
 ///
-/// The node is listed as `leaving`, and must keep running, until the others have copied its files. Removing one of two
-/// nodes shrinks the cluster to a single disk, so add a replacement first.
+/// The node is listed as `leaving`, and must keep running, until the other nodes have copied its files. Removing one of
+/// two nodes leaves the cluster's data on a single disk, so add a replacement first.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
     params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum or files")),
     responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["operate-cluster"])))]
@@ -304,11 +315,14 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     ))
 }
 
-/// Switches the cluster to the next format.
+/// Upgrades the cluster to a release that has the next cluster format.
 ///
-/// Each node first has the program that is now installed at its own path import a copy of its state. If all checks
-/// pass, writes pause, and the nodes restart with that program. With a `target`, they wait to be replaced instead. The
-/// request can safely be repeated.
+/// The cluster format is the version of the log and of the stored state, which all nodes must share. Install the new
+/// `forge` binary over the running one on every node first. Each node then checks that the new binary can import a copy
+/// of the node's state. If all checks pass, writes pause, and the nodes restart with the new binary.
+///
+/// With a `target`, the nodes do not restart by themselves, but wait for you to replace them, for example with a new
+/// container image. The request can safely be repeated.
 #[utoipa::path(post, path = "/v1/cluster/upgrade", operation_id = "upgradeCluster", tag = "cluster",
     extensions(("x-request-kind" = json!("transfer"))),
     request_body = UpgradeRequest, responses((status = 200, body = Upgrade)),
@@ -345,7 +359,7 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
         if !matches!(leads, Ok(Ok(_))) {
             return Err(Problem::new(
                 Code::OutcomeUnknown,
-                format!("{node} has not taken over yet; check the cluster status"),
+                format!("{node} has not taken over as leader yet; check the cluster status"),
             )
             .into());
         }
@@ -356,11 +370,17 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
 fn transfer_problem(node: NodeId, error: TransferError) -> Problem {
     match error {
         TransferError::NoLeader => Problem::new(Code::NoLeader, "the cluster has no leader; try again"),
-        TransferError::NotAVoter => Problem::new(Code::InvalidTransition, format!("transfer: {node} is not a voter")),
-        TransferError::NotReplicating => {
-            Problem::new(Code::InvalidTransition, format!("transfer: {node} is not replicating the log"))
+        TransferError::NotAVoter => {
+            Problem::new(Code::InvalidTransition, format!("cannot transfer leadership: {node} is not a voter"))
         }
-        TransferError::Busy => Problem::new(Code::InvalidTransition, "a membership change is in progress; try again"),
+        TransferError::NotReplicating => Problem::new(
+            Code::InvalidTransition,
+            format!("cannot transfer leadership: {node} is not replicating the log"),
+        ),
+        TransferError::Busy => Problem::new(
+            Code::InvalidTransition,
+            "cannot transfer leadership while a membership change is in progress; try again",
+        ),
         TransferError::Rejected { reason } => Problem::new(Code::InvalidTransition, reason),
         TransferError::Unknown => Problem::new(
             Code::OutcomeUnknown,

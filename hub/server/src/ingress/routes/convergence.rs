@@ -1,4 +1,4 @@
-//! A job's running estimate.
+//! How a job's estimate of its final result has changed as more of its shards finished.
 
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
@@ -6,10 +6,10 @@ use crate::records::convergence::estimates;
 use axum::extract::Path;
 use forge_api::convergence::Convergence;
 
-/// Returns a job's running estimate after 1, 2, 4, … results.
+/// Returns how a job's estimate of its final result has developed, after 1, 2, 4, … shard results.
 ///
-/// The series is empty for job kinds that have no running estimate, and once the job's first events have been pruned
-/// or precede an upgrade.
+/// The series is empty for job kinds that give no estimate while they run. It is also empty if the job's first events
+/// have been pruned from the log, or were written before the cluster's last upgrade.
 #[utoipa::path(get, path = "/v1/jobs/{id}/convergence", operation_id = "getJobConvergence", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -17,8 +17,9 @@ use std::io::Write;
 use std::sync::LazyLock;
 use tokio::sync::OnceCell;
 
-/// The reference shares its origin with the dashboard, and is given API keys. So it may run only our scripts, and talk
-/// only to this node. Its library needs inline styles.
+/// The Content Security Policy of the interactive API reference at `/docs`. That page shares its origin with the
+/// dashboard, and users enter API keys into it, so it may run only our scripts and connect only to this node. The
+/// library that renders the page needs inline styles.
 const REFERENCE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; connect-src 'self'; \
     img-src 'self' data: blob:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
@@ -41,7 +42,7 @@ pub fn reference() -> Router<RestState> {
         .route("/docs/scalar.js", get(library))
 }
 
-/// Returns the description. With `?internal=true`, it includes the operations that only our own clients use.
+/// Returns the OpenAPI description. With `?internal=true`, it includes the operations that only our own clients use.
 async fn openapi(uri: Uri) -> Response {
     // These are rendered on their first request, so that they do not delay a node's start.
     static WHOLE: LazyLock<String> = LazyLock::new(|| format!("{:#}", super::openapi()));
@@ -51,7 +52,8 @@ async fn openapi(uri: Uri) -> Response {
     response::with_type(StatusCode::OK, "application/json", text)
 }
 
-/// Returns the script that renders the reference. It has 5 MB, and anyone may ask for it, so it is compressed just once.
+/// Returns the script that renders the API reference. The script is 5 MB in size and needs no API key, so it is
+/// compressed only once and then cached.
 async fn library() -> Response {
     static COMPRESSED: OnceCell<Bytes> = OnceCell::const_new();
     let compress = || {
@@ -67,7 +69,7 @@ async fn library() -> Response {
     let headers = [
         (header::CONTENT_TYPE, JAVASCRIPT),
         (header::CONTENT_ENCODING, "gzip"),
-        // The page puts the release into the script's URL.
+        // The script's URL contains the release, so browsers may cache the script forever.
         (header::CACHE_CONTROL, "public, max-age=31536000, immutable"),
     ];
     (headers, script).into_response()

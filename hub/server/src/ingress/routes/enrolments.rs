@@ -14,7 +14,8 @@ use serde_json::Value;
 
 /// Lists enrolment tokens, without their secrets.
 ///
-/// A token is listed until a day after it was spent, expired or revoked, and a reusable one for as long as its agents are.
+/// A token stays listed until a day after it was used up, expired or was revoked. A reusable token stays listed for as
+/// long as any agent that enrolled with it is listed.
 #[utoipa::path(get, path = "/v1/agents/enrolments", operation_id = "listEnrolments", tag = "agents",
     params(("state" = Option<String>, Query, description = "Comma-separated states"), ("provider" = Option<String>, Query),
         PageParams),

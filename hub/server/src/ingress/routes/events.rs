@@ -24,8 +24,9 @@ const NOW: &str = "now";
 /// `Accept: text/event-stream`, past events are followed by new ones as they occur, and `after=now` leaves out the past
 /// ones. After a `bye` event or a dropped connection, reconnect to any node with `Last-Event-ID`.
 ///
-/// With `audit:read`, each event is exactly as in an export. Its causes, its `seq` and the hashes take a replay of the
-/// log, which can be slow at first on a large cluster. `Prefer: return=minimal` leaves them out.
+/// With `audit:read`, each event has the same fields as in an export of the log. To fill in an event's causes, its
+/// `seq` and its hashes, the hub has to replay the log, which can be slow at first on a large cluster. `Prefer:
+/// return=minimal` leaves those fields out.
 ///
 /// To follow only the state and the progress of one job, `GET /v1/jobs/{id}/watch` is simpler.
 #[utoipa::path(get, path = "/v1/events", operation_id = "listEvents", tag = "events",
@@ -33,7 +34,7 @@ const NOW: &str = "now";
         ("type" = Option<String>, Query, description = "Comma-separated event types, each with an optional trailing `*`"),
         ("after" = Option<String>, Query, description = "Only events after this log index. With `now`, only those that have yet to happen"),
         ("Last-Event-ID" = Option<String>, Header, description = "Resume a stream after the event with this `id`. It takes precedence over `after`"),
-        ("Prefer" = Option<String>, Header, description = "`return=minimal` leaves out the fields that take a replay of the log"),
+        ("Prefer" = Option<String>, Header, description = "`return=minimal` leaves out the fields that the hub has to compute by replaying the log"),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
     responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "text/event-stream")))),
@@ -65,7 +66,9 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     respond(request, view, filter, start).await
 }
 
-/// Returns whether the caller has a use for the fields that take a replay. The clients of 0.3 never got them here.
+/// Returns whether the response should include the event fields that the hub has to compute by replaying the log. They
+/// are left out if the request has `Prefer: return=minimal`, or comes from a client of release 0.3, which does not
+/// expect them.
 fn wants_replay(request: &ApiRequest) -> bool {
     let mut preferences = request.headers.get_all("prefer").iter().filter_map(|value| value.to_str().ok());
     let prefers_minimal = preferences.any(|preference| preference.contains(WITHOUT_REPLAY));
@@ -80,11 +83,19 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
     };
     if request.accepts("application/x-ndjson") {
-        return Err(Problem::bad_parameter("Accept", "NDJSON has been removed; request JSON, or an export").into());
+        return Err(Problem::bad_parameter(
+            "Accept",
+            "NDJSON has been removed from the event list; request JSON, or export the log",
+        )
+        .into());
     }
     if request.accepts("text/event-stream") {
         if view.is_past() {
-            return Err(Problem::bad_parameter("at", "not supported for streams; use `after`, or request JSON").into());
+            return Err(Problem::bad_parameter(
+                "at",
+                "not supported for streams of events; use `after` to start in the past, or request JSON",
+            )
+            .into());
         }
         return follow(&request, &view, filter, start, until_terminal);
     }
@@ -100,7 +111,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => Some(request.budget.admit_scan(request.tenant, request.user).await),
         None => None,
     };
-    // A job's events take only that job's segments.
+    // A query for one job's events reads only the archive segments that contain them, so the scan needs no limit.
     let events_max = if filter.job.is_some() { u64::MAX } else { PAGE_EVENTS_MAX };
     let mut scan = Scan { after, upto: as_of_index, descending: paging.descending, limit: paging.limit, events_max };
     match paging.after {
@@ -164,8 +175,9 @@ fn follow(
     Ok(response::with_upgrade_warning(response, request.hub(), after))
 }
 
-/// Returns the event to start after, which is at least `start`, and the last unreadable event if any were skipped.
-/// Unreadable events are skipped only if the caller has not `requested` a position.
+/// Works out where a listing or stream begins. Returns the index of the event to start after, which is at least
+/// `start`, and the index of the last event that was skipped because it cannot be read, or `None` if nothing was
+/// skipped. Unreadable events are skipped only if the caller has not `requested` a position.
 ///
 /// # Errors
 /// 410 if events after the requested position have been pruned, or precede an upgrade.

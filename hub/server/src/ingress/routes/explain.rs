@@ -67,10 +67,11 @@ async fn respond(request: &ApiRequest, view: &View, snapshot: &JobSnapshot, shar
 
 /// Explains why an attempt went to its agent.
 ///
-/// The hub makes the decision again from the log, so it needs the events up to the assignment.
+/// The hub replays the log and repeats the scheduling decision, so the events up to the assignment must still be
+/// available.
 #[utoipa::path(get, path = "/v1/attempts/{id}/explain", operation_id = "explainAttempt", tag = "explain",
     params(("id" = String, Path, example = "j1842.17.1"),
-        ("agent" = Option<String>, Query, description = "Also say what became of this agent. Needs the permission to inspect agents.")),
+        ("agent" = Option<String>, Query, description = "Also explain why this agent was or was not chosen. Needs the permission to inspect agents.")),
     responses((status = 200, body = AssignmentExplanation)), security(("key" = ["read-jobs"])))]
 pub async fn attempt(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("attempt {id}"));
@@ -102,7 +103,8 @@ pub async fn attempt(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Explains why an agent is or is not receiving work.
 ///
-/// `headline` is a sentence for people, and `reason` a code for programs. `suggestions` says what would change it.
+/// `headline` is a sentence for people, and `reason` a code for programs. `suggestions` says what you can do to change
+/// the situation.
 #[utoipa::path(get, path = "/v1/agents/{id}/explain", operation_id = "explainAgent", tag = "explain",
     params(("id" = String, Path)), responses((status = 200, body = Explanation)),
     security(("key" = ["inspect-agents"])))]

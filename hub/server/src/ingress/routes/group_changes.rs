@@ -22,7 +22,8 @@ const PROPOSALS_MAX: usize = 50;
 
 /// Cancels the active jobs of a group.
 ///
-/// One request cancels up to 1,000 jobs, so repeat it until it is `complete`. Later jobs can still join the group.
+/// One request cancels up to 1,000 jobs, so repeat the request until the response has `complete` set to true. Jobs that
+/// are submitted later can still join the group.
 #[utoipa::path(post, path = "/v1/groups/{id}/cancel", operation_id = "cancelGroup", tag = "groups", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = GroupChange)), security(("key" = ["change-jobs"])))]
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -38,8 +39,9 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Deletes the jobs of a group, with their results and output files.
 ///
-/// One request deletes up to 1,000 jobs, so repeat it until it is `complete`. Fails with `invalid_transition`, and deletes
-/// nothing, while one of them is active or another job depends on it.
+/// One request deletes up to 1,000 jobs, so repeat the request until the response has `complete` set to true. Fails
+/// with `invalid_transition`, and deletes nothing, while any job of the group is active or has another job depending on
+/// it.
 #[utoipa::path(delete, path = "/v1/groups/{id}", operation_id = "deleteGroup", tag = "groups",
     extensions(("x-request-kind" = json!("long"))),
     params(("id" = String, Path)),
@@ -52,7 +54,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let to_delete = &members[..members.len().min(CHANGED_JOBS_MAX + 1)];
     let are_settled =
         |world: &World| to_delete.iter().all(|job| world.jobs.get(job.id).is_none() || world.jobs.is_settled(job.id));
-    // Give the jobs time to settle, but attempt the deletion even if the wait times out.
+    // Wait until no event can change the jobs any more, but attempt the deletion even if the wait times out.
     LongPoll { timeout: SETTLE_TIMEOUT, since: None }.until(&request, are_settled).await;
     let events = to_delete
         .iter()
@@ -80,7 +82,7 @@ fn check_deletable(world: &World, id: &str, members: &[Member]) -> Result<(), Re
 async fn changeable_members(request: &ApiRequest, id: &str) -> Result<Vec<Member>, ApiError> {
     let project = request.project()?;
     let group: GroupId = id.parse().map_err(|_| not_found(id))?;
-    // A stale state would miss jobs, whichever consistency the request asks for.
+    // Catch up with the leader, whichever consistency the request asks for, because a stale state would miss jobs.
     request.barrier().await?;
     let members = groups::members(request, project, group).await?;
     let owner = Some(group.owner);

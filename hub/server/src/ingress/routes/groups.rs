@@ -11,7 +11,8 @@ use forge_projections::World;
 
 /// Returns a group as a table, with the varied parameters and the numeric results of each job.
 ///
-/// A group consists of the jobs that one user has submitted with the same `group`. Their labels `each.NAME` are the parameters.
+/// A group consists of the jobs that one user has submitted with the same `group`. A job's label `each.NAME` gives its
+/// value of the parameter NAME.
 #[utoipa::path(get, path = "/v1/groups/{id}", operation_id = "getGroup", tag = "groups",
     params(("id" = String, Path), ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for all of its jobs to finish. Cannot be combined with `at`")),
     responses((status = 200, body = Group)), security(("key" = ["read-jobs"])))]

@@ -29,10 +29,11 @@ pub async fn livez() -> Response {
 /// Reports whether the node is ready to serve requests.
 ///
 /// A node is ready if it can reach the leader and a majority of the voters, has caught up, can write to its disks, and
-/// is neither halted by a bug nor shutting down. A declared cluster also has to have formed.
+/// is neither halted by a bug nor shutting down. If the cluster was started with a fixed list of nodes (a declared
+/// cluster), all of those nodes must also have joined.
 ///
-/// Use it without `role` to choose nodes for requests. With `role=voter`, it tells a rolling restart that the next node
-/// may be stopped.
+/// Use it without `role` to decide which nodes a load balancer sends requests to. During a rolling restart, wait until
+/// the restarted node reports ready with `role=voter` before you stop the next node.
 #[utoipa::path(get, path = "/readyz", operation_id = "readyz", tag = "cluster",
     extensions(("x-request-kind" = json!("probe"))),
     params(("verbose" = Option<String>, Query, description = "Accepted and ignored; the checks are always listed"),

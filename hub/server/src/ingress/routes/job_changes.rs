@@ -51,9 +51,9 @@ pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     set_paused(&request, &id, body, false).await
 }
 
-/// Closes an open job, which then ends with its last task.
+/// Closes a job that is open for more tasks, so that the job ends when its last task does.
 ///
-/// No more tasks can be added afterwards. Those that have been added still run.
+/// No more tasks can be added afterwards. The tasks that have already been added still run.
 #[utoipa::path(post, path = "/v1/jobs/{id}/close", operation_id = "closeJob", tag = "tasks", params(("id" = String, Path)),
     request_body = ReasonRequest, responses((status = 200, body = Job)), security(("key" = ["change-jobs"])))]
 pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
@@ -123,13 +123,13 @@ async fn apply(
 
 /// Resubmits a failed, cancelled or recalled job as a new job.
 ///
-/// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority,
-/// limits and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs
-/// only the tasks that did not succeed, and has the rows and files of the others even after the original is deleted.
-/// A task that did not succeed resumes from its last checkpoint, unless `from_start` is set.
+/// The new job's `retry-of` label holds the original job's ID. The body can override the name, labels, priority, limits
+/// and requirements, the options of tasks, and a command's input files. With `failed_only`, the new job runs only the
+/// tasks that did not succeed. It takes over the results and files of the other tasks, and keeps them even after the
+/// original job is deleted. A task that did not succeed resumes from its last checkpoint, unless `from_start` is set.
 ///
-/// The new job belongs to the caller. A Python job can be retried only by its owner, whose `spec` can correct its
-/// calls.
+/// The new job belongs to the caller. A Python job can be retried only by its owner, who can pass a `spec` to correct
+/// the job's calls.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", operation_id = "retryJob", tag = "jobs", params(("id" = String, Path)),
     request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {

@@ -10,14 +10,15 @@ use forge_event::{DurationMs, JobDeleted, Permission, Reach};
 use forge_projections::aggregation::SIGNATURE_WAIT;
 use serde_json::Value;
 
-/// How long to wait for the last results of a job that has only just ended to be signed or, if their agent is lost,
-/// voided. Both `forge-client` and the Python client have to wait at least as long.
+/// How long a request to delete a job waits if the job has only just ended. In that time, the agents either sign the
+/// job's last results, or the hub voids the results that stay unsigned. The request timeouts of `forge-client` and of
+/// the Python client have to be at least this long.
 pub(super) const SETTLE_TIMEOUT: DurationMs = DurationMs(SIGNATURE_WAIT.0 + 5000);
 
 /// Deletes a finished job with its result and its output files.
 ///
-/// An output stays if it was also uploaded, or while another job holds it. The job's inputs and its ledger entries are
-/// kept. Fails with `invalid_transition` while the job is unfinished.
+/// An output file is kept if it was also uploaded directly, or while another job references it. The job's inputs and
+/// its ledger entries are kept. Fails with `invalid_transition` while the job is unfinished.
 #[utoipa::path(delete, path = "/v1/jobs/{id}", operation_id = "deleteJob", tag = "jobs",
     extensions(("x-request-kind" = json!("long"))),
     params(("id" = String, Path)),
@@ -29,7 +30,8 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let ended_at = job.record.ended_at.ok_or_else(undeletable)?;
         Ok((job.etag(), JobDeleted { project: job.record.project(), job: job.id, ended_at }))
     });
-    // A leftover's owner is unknown, so the caller must be allowed to delete any job of its project.
+    // After a recovery, a job may still reference files although it has no record. Its owner is then unknown, so the
+    // caller must be allowed to delete any job of its project.
     if found.is_err()
         && request.credential().reach(Permission::ChangeJobs) >= Reach::Everything
         && let Ok(job) = id.parse()

@@ -24,8 +24,8 @@ use forge_event::{EventIndex, JobId, Permission};
 /// Send an `Idempotency-Key`. If you get no response, you can then repeat the request on any node without creating a
 /// second job.
 ///
-/// A job fails at once if its project lacks credits or no agent could run it. With `allow_wait`, it waits for them
-/// instead.
+/// A job fails at once if its project lacks credits or no agent could run it. With `allow_wait`, the job instead waits
+/// for credits or for a suitable agent.
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
     params(("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish"),
         ("until" = Option<String>, Query, description = "What to wait for")), responses((status = 201, body = Job)),
@@ -92,7 +92,8 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let (index, etag, mut job, job_id, record) =
         view.find_job(&request, &id, |job| Ok((job.index(), job.etag(), job.detailed(), job.id, job.record.clone())))?;
     job.wait_timed_out = wait_timed_out;
-    // An auditor's key never gets the values of variables, even if another key of the same user has submitted the job.
+    // An auditor's key never gets the values of the job's environment variables, even if another key of the same user
+    // has submitted the job.
     let is_insider = request.key_project == Some(record.project()) || request.may(Permission::OperateCluster);
     // Omit the values if their blob is unreadable, so that the job can still be watched during a storage outage.
     if is_insider

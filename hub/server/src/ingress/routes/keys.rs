@@ -23,8 +23,8 @@ fn missing(id: &str) -> Problem {
 
 /// Creates an API key. The secret is returned only in this response.
 ///
-/// Members can create keys for themselves, and administrators for a user who has none. Only `cluster:admin` can
-/// create a key that has more scopes, or lasts longer, than the caller's.
+/// Members can create keys for themselves, and administrators can also create one for a user who has no key. Only a
+/// caller with `cluster:admin` can create a key that has more scopes, or lasts longer, than the caller's own key.
 #[utoipa::path(post, path = "/v1/keys", operation_id = "createKey", tag = "keys", request_body = KeyRequest,
     responses((status = 201, body = NewKey)), security(("key" = ["manage-keys"])))]
 pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
@@ -50,7 +50,9 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     issue(&request, &body, fact).await
 }
 
-/// Checks a request that names no owner, and so asks for a cluster key. It has more often just left the owner out.
+/// Checks a request for a key that names no project, user or provider. Such a request asks for a cluster-wide key,
+/// which only an operator can create and which needs explicit scopes. The caller has usually just forgotten the owner,
+/// so the error explains how to name one.
 fn check_cluster_key(request: &ApiRequest, key: &KeyCreated) -> Result<(), Problem> {
     let problem = if !request.may(Permission::OperateCluster) {
         Problem::new(
@@ -67,13 +69,15 @@ fn check_cluster_key(request: &ApiRequest, key: &KeyCreated) -> Result<(), Probl
     } else {
         return Ok(());
     };
-    Err(problem.with_fix(r#"add `"user": "self"` for a key of your own, or `"project": "NAME"` for a new user's"#))
+    Err(problem.with_fix(
+        r#"add `"user": "self"` to create a key of your own, or `"project": "NAME"` to create one for a new user"#,
+    ))
 }
 
 /// Invites a user to the project.
 ///
-/// The invitation is a key that can do nothing but be accepted, once and before it expires. It replaces the user's
-/// earlier invitations. Members can invite only themselves, to get a key for another computer.
+/// The invitation is an API key that can only be used to accept the invitation, once and before it expires. It replaces
+/// the user's earlier invitations. Members can invite only themselves, to get a key for another computer.
 #[utoipa::path(post, path = "/v1/invitations", operation_id = "inviteUser", tag = "users", request_body = InvitationRequest,
     responses((status = 201, body = NewKey)), security(("key" = ["manage-keys"])))]
 pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
@@ -87,11 +91,13 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     }
     // The label is the invitee's name. If that user exists, the request must not ask for a different role.
     fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
-    // An auditor must not become a user who does more, and whose jobs and variables would then be theirs.
+    // Do not invite an auditor under the name of a user whose keys have other scopes. The auditor would become that
+    // user, and so own that user's jobs and their environment variables.
     if let (None, Some(user)) = (fact.project, fact.user)
         && request.hub().read(|world| world.tenants.users().keys_of(user).any(|(_, key)| key.scopes != fact.scopes))
     {
-        let detail = format!("`{}` is already a user, and not only an auditor", fact.label);
+        let detail =
+            format!("`{}` is already a user who is not only an auditor, and so cannot be invited as one", fact.label);
         return Err(Problem::new(Code::InvalidTransition, detail).with_fix("choose another name").into());
     }
     let role = request.hub().read(|world| Some(world.tenants.users().get(fact.user?)?.role));
@@ -125,7 +131,8 @@ async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiR
 
 /// Accepts the invitation with which the request is authenticated.
 ///
-/// It becomes a key with the same ID and the given secret, and the old secret stops working.
+/// The invitation becomes an API key with the same ID and the secret in the request body. The invitation's own secret
+/// stops working.
 #[utoipa::path(post, path = "/v1/invitations/accept", operation_id = "acceptInvitation", tag = "users", request_body = AcceptRequest,
     responses((status = 200, body = NewKey)), security(("key" = ["accept-invitation"])))]
 pub async fn accept(request: ApiRequest, body: Body) -> ApiResult {
@@ -146,7 +153,7 @@ pub async fn accept(request: ApiRequest, body: Body) -> ApiResult {
     Ok(request.respond_committed(StatusCode::OK, &committed, &accepted))
 }
 
-/// Returns whether a key is among those that the caller manages.
+/// Returns whether the caller may manage `key`, which includes reading and revoking it.
 fn manages(request: &ApiRequest, key: &KeyRecord) -> bool {
     match request.credential().reach(Permission::ManageKeys) {
         Reach::Nothing => false,

@@ -60,7 +60,8 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, end)))
 }
 
-/// Returns the far end of the indices that a recovery skipped, if `index` is one of them, and otherwise `index`.
+/// Helps pagination past the gap of unused event indices that a disaster recovery leaves in the log. If `index` lies in
+/// such a gap, returns the gap's last index, or its first index if `is_descending`. Otherwise returns `index`.
 async fn across_gap(request: &ApiRequest, index: u64, is_descending: bool) -> Result<u64, ApiError> {
     let Some(read) = request.hub().log().read(EventIndex(index)).next().await else { return Ok(index) };
     let batch = read.map_err(|error| history_problem(&error))?.batch;
@@ -90,8 +91,9 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
 
 /// Exports this node's copy of the log for offline verification and replay.
 ///
-/// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state at that point.
-/// It also has a snapshot at each upgrade. NDJSON covers only the events since the last upgrade.
+/// If the log has been pruned and `from` is omitted, the binary format begins with a snapshot of the state after the
+/// last pruned event. The binary format also contains a snapshot for each upgrade of the cluster. NDJSON covers only
+/// the events since the last upgrade.
 #[utoipa::path(get, path = "/v1/log/export", operation_id = "exportLog", tag = "log",
     extensions(("x-request-kind" = json!("long"))),
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query, description = "Rounded down to the end of an event batch"),
@@ -104,7 +106,7 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     let end = *request.hub().applied().borrow();
     let parse_index = |name: &str| {
         request.parse_parameter(name, |t| match t.parse::<u64>() {
-            Ok(0) => Err("indices start at 1".to_string()),
+            Ok(0) => Err("event indices start at 1".to_string()),
             other => other.map_err(|e| e.to_string()),
         })
     };
@@ -148,7 +150,9 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     Ok(view.mark(response::with_log_index(response, end)))
 }
 
-/// Streams one archive file for each cluster format in `from..=to`, with the handover snapshot before each new format.
+/// Streams the events `from..=to` as a binary export. The export has one archive file for each cluster format (version
+/// of the log) in that range, and the snapshot that was taken at each upgrade precedes the new format's file. With
+/// `starts_with_snapshot`, a snapshot precedes the first file too.
 fn parts(hub: &Hub, from: EventIndex, to: EventIndex, starts_with_snapshot: bool) -> Result<Body, ReadError> {
     let log = hub.log().as_ref();
     let handovers: Vec<EventIndex> = log.handovers().iter().map(Handover::last).collect();

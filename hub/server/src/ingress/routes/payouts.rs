@@ -17,7 +17,7 @@ use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 /// Requests a payout of a provider's earnings.
 ///
 /// The amount may be at most the provider's `payable` credits, and a provider can have one pending payout at a time. An
-/// operator then confirms or returns it.
+/// operator then either confirms that the payout has been paid, or rejects (returns) it.
 #[utoipa::path(post, path = "/v1/providers/{id}/payouts", operation_id = "requestPayout", tag = "providers",
     params(("id" = String, Path)), request_body = PayoutRequest, responses((status = 201, body = Payout)),
     security(("key" = ["manage-agents"])))]

@@ -1,4 +1,4 @@
-//! Pools, which start machines when there is work.
+//! Pools: sources of agents, such as a Slurm partition, that start machines when there is work.
 
 use super::agents::new_agent_token;
 use crate::bodies;
@@ -15,7 +15,7 @@ use forge_event::{EventIndex, Fact, RequestOrigin};
 use forge_projections::{CommandError, World};
 use forge_protocol::token::Token;
 
-/// Lists pools.
+/// Lists pools, which start machines with agents on demand.
 ///
 /// A project's members see only the pools that may run its tasks. A pool is listed until a day after its last poll.
 #[utoipa::path(get, path = "/v1/pools", operation_id = "listPools", tag = "agents", params(PageParams),
@@ -31,10 +31,11 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     })
 }
 
-/// Reports a pool's machines, and returns those to start and to cancel.
+/// Reports a pool's current machines to the hub, and returns the machines that the pool should start and cancel.
 ///
-/// The first poll creates the pool. Every poll is answered afresh, whatever its `Idempotency-Key`: the machines of a lost
-/// response count as failed once they have been missing for 30 s.
+/// A pool is a source of agents, such as a Slurm partition, and its first poll registers it. Every poll gets a new
+/// answer, whatever its `Idempotency-Key`. If a response is lost, the machines that it asked for count as failed once
+/// the pool's reports have lacked them for 30 s.
 #[utoipa::path(post, path = "/v1/pools/poll", operation_id = "pollPool", tag = "agents", request_body = PoolReport,
     responses((status = 200, body = PoolOrders)), security(("key" = ["manage-agents"])))]
 pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
@@ -45,7 +46,8 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     request.barrier().await?;
     // Work on a copy of the state, so that new events can be applied meanwhile.
     let mut world = hub.read(World::clone);
-    // An upgrade only pauses writes, so the pool has to retry instead of being rejected below.
+    // An upgrade pauses writes only for a while. Return an error that makes the pool retry, because the validation
+    // below would reject the poll.
     if world.is_at_barrier() {
         return Err(CommandError::NoLeader.into());
     }
@@ -58,10 +60,11 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     // Not every poll is written to the log, so validate it here as the leader would.
     let origin = RequestOrigin { key: Some(request.key), ..RequestOrigin::default() };
     world.admit(&Fact { origin: Some(origin), event: poll.clone().into() }, now, hub.adapters())?;
-    // A provider must not learn whether a project exists, so a mistyped name and a missing consent look the same.
+    // A provider must not learn whether a project exists, so a mistyped name gets the same error as a project that has
+    // not allowed the provider.
     if let Some(project) = world.unmatched_project(&poll) {
         let detail = format!("project `{project}` does not exist, or has not allowed provider {provider}");
-        let fix = "correct the projects whose commands the pool allows, or have the project allow the provider first";
+        let fix = "correct the pool's list of allowed projects, or have the project allow the provider first";
         return Err(Problem::new(Code::NotFound, detail).with_fix(fix).into());
     }
     // If the poll has to be logged, `pool_poll` returns how many enrolment tokens it needs.

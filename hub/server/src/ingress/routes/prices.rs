@@ -23,7 +23,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     request.respond(|world| Ok(bodies::prices(world, table(world)?, request.hub().adapters()))).await
 }
 
-/// Sets the price of some kinds, or of all.
+/// Sets the price of some job kinds, or of all kinds.
 ///
 /// A job that has been submitted keeps its prices, also for its later stages and for tasks that are added to it.
 #[utoipa::path(patch, path = "/v1/prices", operation_id = "changePrices", tag = "ledger",

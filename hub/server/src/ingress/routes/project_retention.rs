@@ -18,7 +18,7 @@ fn retention_of(world: &World, id: ProjectId) -> Result<ProjectRetention, Proble
 
 /// Returns how long a project's finished jobs and unused uploads are kept.
 ///
-/// A project may have a period of its own, and otherwise that of the cluster applies.
+/// A project may have a retention period of its own. Otherwise, the cluster's period applies.
 #[utoipa::path(get, path = "/v1/projects/{id}/retention", operation_id = "getProjectRetention", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), responses((status = 200, body = ProjectRetention)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -26,9 +26,9 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request.respond(|world| retention_of(world, project)).await
 }
 
-/// Sets or lifts a project's retention period.
+/// Sets or removes a project's retention period, after which finished jobs and unused uploads are deleted.
 ///
-/// The period also applies to what the project already has, so anything older is deleted at once.
+/// The period also applies to the project's existing jobs and uploads, so anything older is deleted at once.
 #[utoipa::path(put, path = "/v1/projects/{id}/retention", operation_id = "setProjectRetention", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectRetentionRequest, responses((status = 200, body = ProjectRetention)),
     security(("key" = ["set-policy"])))]

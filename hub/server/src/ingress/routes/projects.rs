@@ -74,7 +74,7 @@ pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Prob
     Ok(bodies::project(id, project, world, world.accumulator_bytes_by_project().remove(&id).unwrap_or(0)))
 }
 
-/// Changes a project's name, its fair-share weight, or whether it is unlimited.
+/// Changes a project's name, its fair-share weight, or whether it may spend unlimited credits.
 ///
 /// A new weight applies to the shards that are assigned from now on, including those of running jobs.
 #[utoipa::path(patch, path = "/v1/projects/{id}", operation_id = "changeProject", tag = "projects",
@@ -90,8 +90,8 @@ pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Deletes a project with its jobs, blobs and API keys.
 ///
-/// Its available credits return to `equity:issued`. Fails with `invalid_transition` while it has unfinished jobs, or a live
-/// key with `cluster:admin`.
+/// The project's available credits return to the account `equity:issued`, from which all credits are issued. Fails with
+/// `invalid_transition` while the project has unfinished jobs, or a valid API key with `cluster:admin`.
 #[utoipa::path(delete, path = "/v1/projects/{id}", operation_id = "deleteProject", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name")), responses((status = 204, description = "The project was deleted")),
     security(("key" = ["operate-cluster"])))]

@@ -13,7 +13,7 @@ use forge_event::{Digest, EventIndex, LogPruned, Timestamp};
 use forge_log::{ReadError, SealedSegment};
 use futures::StreamExt;
 
-/// Returns how far the log has been pruned, and what else could be.
+/// Returns how much of the log has been pruned (deleted), and how much more could be pruned.
 #[utoipa::path(get, path = "/v1/log/pruning", operation_id = "getLogPruning", tag = "log",
     params(("before" = Option<String>, Query, description = "A date or timestamp. Reports the segments that end before it as `prunable`")),
     responses((status = 200, body = Pruning)), security(("key" = ["observe-cluster"])))]
@@ -29,9 +29,10 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     Ok(response::with_log_index(response::json(StatusCode::OK, &Pruning { prunable, ..status(hub) }), index))
 }
 
-/// Deletes the oldest archive segments on every node, in the background.
+/// Deletes the oldest archive segments of the log on every node, in the background.
 ///
-/// Export them first, as `forge audit prune` does: the request is the range and the head of that export.
+/// Export their events first, as `forge audit prune` does. The request body gives the first and the last event of that
+/// export, and in `head` the log's hash at the last event.
 #[utoipa::path(post, path = "/v1/log/pruning", operation_id = "pruneLog", tag = "log", request_body = PruneRequest,
     responses((status = 200, body = Pruning)), security(("key" = ["operate-cluster"])))]
 pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
@@ -49,7 +50,8 @@ pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response::with_log_index(response::json(StatusCode::OK, &status(hub)), index))
 }
 
-/// Reports how far this node has pruned its log, and whether it has yet to carry out a committed pruning.
+/// Reports how far this node has pruned its log, and whether the cluster has committed a further pruning that this node
+/// has yet to carry out.
 fn status(hub: &Hub) -> Pruning {
     let horizon = hub.horizon();
     let committed_horizon = hub.read(|world| world.cluster.pruned().last);
@@ -61,25 +63,28 @@ fn status(hub: &Hub) -> Pruning {
     }
 }
 
-/// Returns the segment that an export ends with.
+/// Returns the archive segment that ends at event `last`, after checking that `head` is the log's hash at that event
+/// and that the log can be pruned up to there.
 fn exported_segment(hub: &Hub, last: EventIndex, head: Digest) -> Result<SealedSegment, Problem> {
     let rejected = |detail: String| {
-        Problem::new(Code::InvalidTransition, detail).with_fix("export the events first, and prune exactly those")
+        Problem::new(Code::InvalidTransition, detail)
+            .with_fix("export the events first, and prune exactly the range that the export covers")
     };
     match hub.log().segments(EventIndex(last.0 - 1)).first().filter(|segment| segment.last() == last) {
-        None => Err(rejected(format!("prune: no archive segment on this node ends at event {last}"))),
+        None => Err(rejected(format!("cannot prune the log: no archive segment on this node ends at event {last}"))),
         Some(segment) if segment.head.digest != head => {
-            Err(rejected(format!("prune: `head` is not the head of an export that ends at event {last}")))
+            Err(rejected(format!("cannot prune the log: `head` does not match the log's hash at event {last}")))
         }
         Some(_) if last <= hub.horizon() => Err(rejected(format!(
-            "prune: `last` must be after event {}, where the log was last pruned or upgraded",
+            "cannot prune the log: `last` must be after event {}, where the log was last pruned or upgraded",
             hub.horizon()
         ))),
         Some(segment) => Ok(*segment),
     }
 }
 
-/// Returns the segments that end before `before` and have been reported as archived.
+/// Describes the part of the log that can be pruned: the archive segments that end before `before` and that a node has
+/// reported as archived. Returns `None` if there are no such segments.
 async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiError> {
     let (pruned, archived) = hub.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
     let mut segments = hub.log().segments(pruned);
@@ -110,7 +115,7 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
     }))
 }
 
-/// Returns the log time of a segment's last batch.
+/// Returns the time at which the last event batch of an archive segment was written.
 async fn end_time(hub: &Hub, segment: &SealedSegment) -> Result<Timestamp, Problem> {
     let read = hub.log().read_frames(segment.last()).next().await;
     let read = read.unwrap_or(Err(ReadError::Incomplete { from: segment.last() }));

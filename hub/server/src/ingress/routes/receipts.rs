@@ -1,4 +1,5 @@
-//! Signed receipts. They refuse `?at=`, because a past state would leave out a recall.
+//! Signed receipts. These routes refuse `?at=`, because a receipt for a past state could hide that the job's results
+//! were later recalled as doubtful.
 
 use crate::bodies;
 use crate::ingress::request::ApiRequest;
@@ -13,8 +14,9 @@ use forge_event::EventIndex;
 
 /// Returns the signed receipt of a finished job.
 ///
-/// A receipt states what was asked, what came out and what it cost, and the cluster signs it. Anyone who has the
-/// cluster's certificate can check it offline. It is a DSSE envelope, whose `payload` is JSON in Base64.
+/// A receipt states what was submitted, what the result was and what the job cost, and the cluster signs it. Anyone who
+/// has the cluster's certificate can check it offline. It is a DSSE (Dead Simple Signing Envelope) document, whose
+/// `payload` is JSON in Base64.
 #[utoipa::path(get, path = "/v1/jobs/{id}/receipt", operation_id = "getJobReceipt", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = Envelope)), security(("key" = ["read-jobs"])))]
 pub async fn of_job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -40,9 +42,11 @@ pub async fn of_provider(request: ApiRequest, Path(id): Path<String>) -> ApiResu
 
 fn respond(request: &ApiRequest, view: &View, receipt: &Receipt) -> ApiResult {
     let Some(ca) = &request.rest.ca else {
-        return Err(
-            Problem::new(Code::NotSupported, "this is an exported log, which has no key to sign receipts").into()
-        );
+        return Err(Problem::new(
+            Code::NotSupported,
+            "this server shows an exported log, which has no key to sign receipts; ask the cluster itself",
+        )
+        .into());
     };
     let envelope = receipts::sign(&ca.borrow(), receipt).map_err(|error| {
         tracing::error!(%error, "failed to sign a receipt");

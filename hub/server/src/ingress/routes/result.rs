@@ -10,9 +10,9 @@ use forge_projections::jobs::JobResult;
 
 /// Returns the result document of a successful job.
 ///
-/// Its `kind` selects its other fields. Large outputs, such as matrices and videos, are blobs that the document names
-/// by their digests. For a command, it has only the number of tasks and a digest of their outputs, so list the tasks or
-/// download the archive.
+/// The document's `kind` determines its other fields. Large outputs, such as matrices and videos, are blobs that the
+/// document names by their digests. For a command job, the document has only the number of tasks and a digest of their
+/// outputs. To get the outputs themselves, list the job's tasks or download its archive.
 ///
 /// Fails with `not_finished` while the job is active, and with `no_result` if the job has failed or was cancelled.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", operation_id = "getJobResult", tag = "jobs",

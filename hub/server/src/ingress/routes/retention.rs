@@ -8,16 +8,16 @@ use axum::body::Body;
 use forge_api::retention::{self, Retention, RetentionRequest};
 use forge_event::RetentionChanged;
 
-/// Returns the settings for finished jobs.
+/// Returns the cluster's retention settings for finished jobs.
 ///
-/// They say when a finished job moves from memory to disk, and when it is deleted.
+/// The settings say when a finished job moves from memory to disk, and when it is deleted.
 #[utoipa::path(get, path = "/v1/cluster/retention", operation_id = "getRetention", tag = "cluster",
     responses((status = 200, body = Retention)), security(("key" = ["operate-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
     request.respond(|world| Ok(bodies::retention(world))).await
 }
 
-/// Updates the settings for finished jobs. Changes also apply to jobs that have already finished.
+/// Updates the cluster's retention settings. Changes also apply to jobs that have already finished.
 ///
 /// Omitted fields are unchanged. A job that is older than a new `period` is deleted for good, with its output files.
 #[utoipa::path(patch, path = "/v1/cluster/retention", operation_id = "changeRetention", tag = "cluster",

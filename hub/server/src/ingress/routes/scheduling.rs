@@ -9,7 +9,8 @@ use forge_api::scheduling::{self, Scheduling, SchedulingRequest};
 
 /// Returns the scheduler's settings.
 ///
-/// The only setting is whether tasks are preempted for people who are below their fair share, and after how long.
+/// The only setting is whether running tasks are preempted (stopped) to make room for users who have less than their
+/// fair share of the machines, and how long those users must have waited first.
 #[utoipa::path(get, path = "/v1/cluster/scheduling", operation_id = "getScheduling", tag = "cluster",
     responses((status = 200, body = Scheduling)), security(("key" = ["operate-cluster"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
@@ -18,8 +19,8 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 
 /// Replaces the scheduler's settings. They also apply to jobs that are already waiting or running.
 ///
-/// With `preempt_after`, the hub stops tasks of people above their fair share for someone who has waited that long
-/// below theirs. A stopped task runs again later, and uses none of its retries.
+/// If `preempt_after` is set and a user with less than their fair share has waited that long, the hub stops tasks of
+/// users who have more than their share. A stopped task runs again later, and uses none of its retries.
 #[utoipa::path(put, path = "/v1/cluster/scheduling", operation_id = "setScheduling", tag = "cluster",
     request_body = SchedulingRequest, responses((status = 200, body = Scheduling)),
     security(("key" = ["operate-cluster"])))]

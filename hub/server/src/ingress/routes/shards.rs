@@ -13,8 +13,8 @@ use forge_event::EventIndex;
 
 /// Lists the shards of a job that have been planned so far.
 ///
-/// A shard is the unit of work that one agent runs. For a command, each shard is one task, and the list of tasks has
-/// more about them.
+/// A shard is the unit of work that one agent runs. In a command job, each shard is one task, and `GET
+/// /v1/jobs/{id}/tasks` has more details about them.
 #[utoipa::path(get, path = "/v1/jobs/{id}/shards", operation_id = "listShards", tag = "jobs",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("begun" = Option<bool>, Query, description = "Only shards with at least one attempt"), PageParams),
@@ -44,7 +44,9 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(with_history_warning(view.json(job.get().index(), &shard), &request, job.get()))
 }
 
-/// Adds a warning if an upgrade has hidden some of a job's attempts. Those of tasks do not depend on the log.
+/// Adds a warning to `response` if some of the job's attempts may be missing, because they are read from the log and
+/// precede the cluster's last upgrade. A job with tasks gets no warning, because its attempts are stored outside the
+/// log.
 pub(super) fn with_history_warning(response: Response, request: &ApiRequest, job: FoundJob<'_>) -> Response {
     if job.record.has_tasks() {
         response

@@ -17,7 +17,7 @@ use forge_log::ReadError;
 use forge_projections::World;
 use forge_projections::ledger::Account;
 
-/// Maximum number of entries in a statement that was requested in one piece.
+/// Maximum number of entries in an account statement that is requested without pagination.
 const STATEMENT_ENTRIES_MAX: usize = 10_000;
 
 /// Returns an account statement for a period: opening balance, entries and closing balance.
@@ -33,7 +33,9 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
     security(("key" = ["read-statements"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
     if request.accepts("text/csv") {
-        return Err(Problem::bad_parameter("Accept", "CSV has been removed; request JSON").into());
+        return Err(
+            Problem::bad_parameter("Accept", "CSV has been removed as a format for statements; request JSON").into()
+        );
     }
     let mut paging = PageRequest::parse(&request, &["account", "from", "to"], Direction::Descending)?;
     let from = request.parse_parameter("from", text::day_or_time)?;
@@ -120,7 +122,8 @@ fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Accoun
     let account: Account = id.parse().map_err(|_| missing())?;
     if let Some(provider) = request.access.provider {
         if account == Account::ProviderHeld(provider) {
-            let detail = "the entries of a held account would reveal clients' jobs, so its provider cannot read them";
+            let detail = "a provider cannot read the statement of its held earnings, because the entries would reveal \
+                clients' jobs";
             let fix = format!("read the provider's earnings instead, at /v1/providers/{provider}/earnings");
             return Err(Problem::new(Code::Forbidden, detail).with_fix(fix).into());
         }

@@ -9,14 +9,14 @@ use forge_api::task_log::{LogChunk, LogStream};
 
 /// Returns part of what a task has printed, whether it is still running or has ended.
 ///
-/// To follow the output, repeat the request with the response's `attempt` and with `next_offset` as the `offset`, until
-/// it is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. By default, this is the log of the
-/// task's current or last attempt.
+/// To follow the output, repeat the request with the response's `attempt`, and with its `next_offset` as the `offset`,
+/// until the response is `complete`. Every byte then arrives once, or is counted in `omitted_bytes`. By default, the
+/// output is that of the task's current or last attempt.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/log", operation_id = "getTaskLog", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("stream" = Option<String>, Query, description = "`stdout` (the default) or `stderr`"),
-        ("offset" = Option<u64>, Query, description = "How many of the bytes that the program wrote to skip. Default: 0"),
-        ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If another one has taken its place, the log restarts from 0"),
+        ("offset" = Option<u64>, Query, description = "Where to start reading, in bytes from the beginning of what the program wrote. Default: 0"),
+        ("attempt" = Option<u16>, Query, description = "The attempt that `offset` refers to. If the task has a newer attempt, the response starts at offset 0 of that attempt's log"),
         ("of_attempt" = Option<u16>, Query, description = "Read the log of this attempt only")),
     responses((status = 200, body = LogChunk)), security(("key" = ["read-outputs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {

@@ -9,7 +9,8 @@ use forge_api::{Code, Problem};
 use forge_event::EventIndex;
 use forge_projections::World;
 
-/// Returns what is free, who is using the rest, what waits and why, and each user's CPU time and storage.
+/// Returns the free capacity of a project's agents, who uses the rest, which jobs wait and why, and each user's CPU
+/// time and storage.
 #[utoipa::path(get, path = "/v1/usage", operation_id = "getUsage", tag = "jobs",
     responses((status = 200, body = ProjectUsage)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {

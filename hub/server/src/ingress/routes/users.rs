@@ -16,7 +16,8 @@ use serde_json::Value;
 /// Resolves `self`, an ID, or the exact name of one of the users of `project`.
 ///
 /// # Errors
-/// 404 if the key sees no such user. A similar name is only suggested.
+/// 404 if there is no such user, or the API key may not see the user. The error suggests a similar name, if there is
+/// one.
 pub(super) fn find(
     request: &ApiRequest,
     world: &World,
@@ -40,7 +41,8 @@ pub(super) fn find(
     Err(Problem::not_found(format!("user `{name}`")).with_fix(fix))
 }
 
-/// Resolves the owner in a filter. Unlike [`find`], it includes removed users, whose results are kept.
+/// Resolves the `owner` filter of a job list to user IDs. Unlike [`find`], it includes removed users, whose jobs are
+/// kept, so one name can match several users.
 pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Result<Vec<UserId>, Problem> {
     // Accept any user's ID, because an operator who is not a member can own jobs in this project too.
     if let Ok(id) = name.parse() {
@@ -53,7 +55,7 @@ pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Re
     })
 }
 
-/// Describes a user for the API. Only the keys that are live at `now` count.
+/// Describes a user for the API. Keys that are revoked or have expired by `now` are ignored.
 fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
     let users = world.tenants.users();
     let user = users.get(id).expect("users are never forgotten");
@@ -115,7 +117,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Renames a user or changes their role.
 ///
-/// They keep their keys and jobs. The last administrator of a project cannot become a member.
+/// The user keeps their keys and jobs. The last administrator of a project cannot be made an ordinary member.
 #[utoipa::path(patch, path = "/v1/users/{id}", operation_id = "changeUser", tag = "users",
     params(("id" = String, Path, description = "User ID or name, or `self`")), request_body = UserChangeRequest,
     responses((status = 200, body = User)), security(("key" = ["manage-users"])))]
@@ -135,9 +137,10 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     commit(&request, &id, &Value::Null, |user| Ok(UserRemoved { user }.into())).await
 }
 
-/// Allows a provider's agents to run your jobs in place.
+/// Allows a provider's agents to run your in-place jobs.
 ///
-/// Whoever can enrol an agent for that provider can then read the environment of those jobs.
+/// An in-place job runs without a sandbox, in your own folder and with your environment variables. Whoever can enrol an
+/// agent for the provider can then read the environment variables of those jobs.
 #[utoipa::path(put, path = "/v1/users/self/providers/{provider}", operation_id = "trustProvider", tag = "users",
     params(("provider" = String, Path, description = "Provider ID or name")),
     responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]
@@ -145,9 +148,9 @@ pub async fn allow(request: ApiRequest, Path(provider): Path<String>) -> ApiResu
     set_consent(&request, &provider, true).await
 }
 
-/// Stops a provider's agents from running your jobs in place.
+/// Stops a provider's agents from running your in-place jobs, which run in your own folder without a sandbox.
 ///
-/// The tasks that they hold are stopped, and fail.
+/// The tasks of such jobs that are assigned to those agents are stopped, and fail.
 #[utoipa::path(delete, path = "/v1/users/self/providers/{provider}", operation_id = "distrustProvider", tag = "users",
     params(("provider" = String, Path, description = "Provider ID or name")),
     responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]
@@ -160,9 +163,10 @@ async fn set_consent(request: &ApiRequest, provider: &str, is_allowed: bool) -> 
     commit(request, "self", &Value::Null, |user| Ok(UserConsentSet { user, provider, is_allowed }.into())).await
 }
 
-/// Confirms that an agent is your own.
+/// Confirms that an agent is your own, so that it may run your in-place jobs.
 ///
-/// It has to name you as its owner, and then gets your jobs in place. `forge agent run --in-place` does both.
+/// An in-place job runs without a sandbox, in your own folder. The agent also has to name you as its owner. `forge
+/// agent run --in-place` takes both steps.
 #[utoipa::path(put, path = "/v1/users/self/agents/{id}", operation_id = "claimAgent", tag = "users",
     params(("id" = String, Path, description = "Agent ID")),
     responses((status = 200, body = User)), security(("key" = ["submit-jobs"])))]

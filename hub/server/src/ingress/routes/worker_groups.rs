@@ -1,4 +1,5 @@
-//! Retiring the Python workers of a client. Only agents know their workers, so nothing is written to the log.
+//! Ending the idle Python worker processes that agents keep for a client. Only agents know their workers, so nothing is
+//! written to the log.
 
 use crate::cluster::worker_groups;
 use crate::ingress::request::ApiRequest;
@@ -9,7 +10,7 @@ use forge_api::change::RetiredWorkers;
 use forge_event::JobId;
 use forge_protocol::message::WorkerGroup;
 
-/// Ends the idle Python workers of a group, and waits until they have exited.
+/// Ends the idle Python worker processes of a worker group on all agents, and waits until they have exited.
 ///
 /// This affects only the workers of calls that the same API key has submitted. A worker exits as Python normally does,
 /// and is killed if that takes more than 5 s. Running calls continue, and later calls start new workers.

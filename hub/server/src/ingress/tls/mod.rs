@@ -47,8 +47,8 @@ pub enum TlsError {
     #[error("the CA key (ca.key) does not match any certificate in ca.pem")]
     CaKeyMismatch,
     #[error(
-        "{CA} is not a CA: it needs the basic constraint CA:TRUE and the key usage keyCertSign. To serve it as it is, \
-         use `--tls-cert` and `--tls-key`"
+        "{CA} is not a CA: it needs the basic constraint CA:TRUE and the key usage keyCertSign. To make it the server \
+         certificate, use `--tls-cert` and `--tls-key`"
     )]
     NotACa,
     #[error("the server's key is not an unencrypted PEM-encoded key for RSA, P-256, P-384 or Ed25519")]
@@ -104,9 +104,10 @@ impl RestCa {
         Ok(RestCa { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
     }
 
-    /// Returns the key pair that every node presents to an agent whose token was made before the cluster.
+    /// Returns the cluster-wide key pair that every node presents to agents whose enrolment token was created before
+    /// the cluster existed. Such a token cannot contain the nodes' own public keys.
     ///
-    /// It is derived from the CA's key, because that is the one secret that all nodes of a cluster keep.
+    /// The key pair is derived from the CA's key, because that is the one secret that all nodes of a cluster keep.
     pub fn identity(&self) -> forge_network::Identity {
         let seed = blake3::derive_key("forge-hub 2027 cluster identity v1", self.key.trim().as_bytes());
         forge_network::Identity::from_seed(seed)

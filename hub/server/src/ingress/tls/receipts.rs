@@ -12,11 +12,13 @@ use rcgen::{KeyPair, PublicKeyData, SigningKey};
 pub enum ReceiptError {
     #[error(transparent)]
     Certificate(#[from] TlsError),
-    #[error("it is not a DSSE envelope")]
+    #[error("the file is not a receipt: it is not a DSSE envelope (signed JSON)")]
     Malformed,
-    #[error("its signature is invalid: it has been altered, or was issued by a cluster with another certificate")]
+    #[error(
+        "the receipt's signature is invalid: it has been altered, or was issued by a cluster with another certificate"
+    )]
     Signature,
-    #[error("it is genuine, but not a receipt that this release can read")]
+    #[error("the signature is genuine, but the content is not a receipt that this release can read")]
     Unsupported,
 }
 
@@ -30,8 +32,8 @@ pub fn sign(ca: &RestCa, receipt: &Receipt) -> Result<Envelope, TlsError> {
     Ok(Envelope::new(receipt, keyid, |message| key.sign(message))?)
 }
 
-/// Returns the receipt in an envelope, if one of the certificates in `ca_pem` has signed it. Their dates are ignored,
-/// because a receipt has to stay checkable.
+/// Returns the receipt in an envelope, if one of the certificates in `ca_pem` has signed it. The certificates' validity
+/// periods are ignored, so that a receipt can still be checked after they have expired.
 ///
 /// # Errors
 /// [`ReceiptError`].

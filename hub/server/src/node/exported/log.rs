@@ -19,13 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// One part of an export, presented as a log that can only be read.
+/// One part of an exported log, presented as a `Log` that can only be read. A part is the events between two upgrades
+/// of the cluster, preceded by a snapshot unless they start at the beginning of the log.
 pub struct ExportedLog {
     /// The snapshot that the part begins with, and its last event.
     snapshot: Option<(Bytes, EventIndex)>,
-    /// Set if that snapshot is the previous format's.
+    /// Describes the upgrade with which the part begins, if `snapshot` was written in the previous cluster format.
     handover: Option<Handover>,
-    /// The rest of the part.
+    /// The part's archive file, which holds the event batches after the snapshot.
     file: Bytes,
     /// For each batch, the index of its last event and the offset of its frame in the file.
     batches: Arc<[(u64, usize)]>,

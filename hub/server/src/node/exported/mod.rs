@@ -36,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 const SCOPES: [Scope; 6] =
     [Scope::JobsRead, Scope::Blobs, Scope::LedgerRead, Scope::AuditRead, Scope::AgentsAdmin, Scope::ClusterAdmin];
 
-/// Assumed file descriptor limit.
+/// The limit on open files that is assumed when the server's connection limits are computed.
 const DESCRIPTORS: u64 = 1024;
 
 /// Opens an export and returns the services that expose it, along with an API key. `world` must be the state obtained

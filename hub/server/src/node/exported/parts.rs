@@ -1,6 +1,7 @@
-//! Reads an export, which has one *part* for each cluster format: a snapshot, followed by an archive file.
+//! Reads an exported log. An export has one *part* for each cluster format (version of the log), so an upgrade starts a
+//! new part. A part is a snapshot, followed by an archive file with the events.
 //!
-//! Only the first part may lack the snapshot. A later part's is the handover snapshot of the format before it.
+//! Only the first part may lack the snapshot. The snapshot of a later part is the final state of the previous format.
 
 use crate::handle::committed;
 use forge_event::archive::{ArchiveError, Cursor, TRAILER_VERSION};
@@ -12,7 +13,8 @@ use forge_projections::replay::{Snapshot, Source, Verifier};
 use std::io::{self, BufReader, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Passes every part of an export to `verifier`, and returns whether another export could follow.
+/// Passes every part of an exported log (a snapshot and the events that follow it) to `verifier`. Returns whether the
+/// verifier can go on with a further export that continues this one.
 ///
 /// # Errors
 /// `InvalidData` if a snapshot is corrupt or something else follows a part, `Unsupported` if the container has an
@@ -102,8 +104,9 @@ fn read_snapshot(input: impl Read, own_format: u8) -> io::Result<Snapshot> {
     Ok(Snapshot { format, head: reader.head(), state: state.map_err(|error| error.to_string()) })
 }
 
-/// Decodes a state, and checks that its encoding holds nothing else. A forger could otherwise add a field that this
-/// build ignores when it compares the state, and that the next format imports.
+/// Decodes a snapshot's state, and checks that the bytes are exactly what encoding that state produces. Someone who
+/// forges an export could otherwise add a field that this release ignores when it verifies the state, but that the next
+/// release would import.
 fn decode_exactly(state: &mut dyn Read) -> io::Result<World> {
     let mut bytes = Vec::new();
     state.read_to_end(&mut bytes)?;
@@ -111,7 +114,10 @@ fn decode_exactly(state: &mut dyn Read) -> io::Result<World> {
     let mut encoded = blake3::Hasher::new();
     committed::encode(&world, &mut encoded)?;
     if encoded.finalize() != blake3::hash(&bytes) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot is not the exact encoding of its state"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the snapshot is not the exact encoding of its state, so it may contain data that cannot be verified",
+        ));
     }
     Ok(world)
 }

@@ -1,4 +1,5 @@
-//! Reads the attempts at built-in shards from the log, because the state holds only those still running.
+//! Reads the attempts at the shards of built-in job kinds from the log, because the state holds only the attempts that
+//! are still running.
 
 use super::Lease;
 use crate::records::FoundJob;
@@ -88,17 +89,17 @@ pub struct AttemptHistory {
     /// When each shard was last requeued after an attempt.
     requeued: BTreeMap<ShardIndex, Timestamp>,
     leases: BTreeMap<(ShardIndex, AttemptNumber), Lease>,
-    /// False if the fold began after the job's submission, so that the oldest attempts may be missing.
+    /// `false` if the scan of the log began after the job's submission, so that the oldest attempts may be missing.
     pub is_complete: bool,
 }
 
 impl AttemptHistory {
     /// Returns a shard's attempts, oldest first.
     ///
-    /// A spot check proves only one of a dishonest agent's results wrong, and the hub then recalls the others unseen,
-    /// along with the honest results that were aggregated with them. Which of those were really wrong shows once
-    /// they have been computed again, so an attempt counts as refuted if its agent has been caught since, and its
-    /// result differs from the one that stands.
+    /// A spot check proves only one of a dishonest agent's results wrong. The hub then takes back the agent's other
+    /// results without checking them, along with the honest results that were aggregated with them. Only computing them
+    /// again shows which were really wrong. An attempt is therefore reported as wrong if its agent has been proven
+    /// wrong since, and its result differs from the shard's currently accepted result.
     pub fn of(&self, shard: ShardIndex, trust: &Trust) -> Vec<Attempt> {
         let leases = || self.leases.range((shard, 0)..=(shard, AttemptNumber::MAX)).map(|(_, lease)| lease);
         let accepted = leases().filter(|lease| lease.role().is_work() && lease.reason.is_none());
@@ -164,7 +165,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Ends leases without an accepted result.
+    /// Records that this attempt at `shards` ended at `at` for `reason`, without an accepted result.
     fn end(&mut self, shards: &Runs, attempt: AttemptNumber, at: Timestamp, reason: RequeueReason) {
         self.update(shards, attempt, |lease| {
             lease.ended_at = Some(at);

@@ -1,7 +1,7 @@
 //! The attempts at shards and tasks, as users see them.
 //!
-//! A task's come from its records and its live leases (`tasks`). A built-in shard has no records, so its attempts are
-//! folded from its job's events (`log`).
+//! A task's attempts come from its records on disk and its current leases (module `tasks`). A shard of a built-in kind
+//! has no such records, so its attempts are reconstructed from its job's events (module `log`).
 
 pub mod log;
 pub mod tasks;
@@ -13,13 +13,13 @@ use forge_event::{
 };
 use forge_projections::jobs::AttemptStart;
 
-/// What is known about one lease.
+/// What is known about one lease of a shard or task, from which the API's `Attempt` is built.
 #[derive(Clone, Default)]
 struct Lease {
     /// The attempt number that users see.
     number: AttemptNumber,
     agent: AgentId,
-    /// `None` if the lease has ended and its record lacks the start.
+    /// When and in which role the lease began. `None` if the lease has ended and its record lacks that information.
     start: Option<AttemptStart>,
     queued_at: Option<Timestamp>,
     ended_at: Option<Timestamp>,

@@ -1,4 +1,5 @@
-//! A task's attempts: those that have ended, the one in its row, and those that are running. The rules number them.
+//! Collects a task's attempts from three sources: the records of attempts that have ended, the task's final result (its
+//! row), and its current leases. Each source already has the attempt numbers that users see.
 
 use super::Lease;
 use crate::records::FoundJob;
@@ -17,7 +18,7 @@ use std::io;
 pub struct TaskAttempts<'a> {
     job: FoundJob<'a>,
     store: &'a Reader,
-    /// The live leases of each task. A batch is leased under its first task.
+    /// The current leases of each task. A batch of Python calls is leased under the number of its first task.
     live: BTreeMap<ShardIndex, Vec<(AgentId, &'a Grant)>>,
 }
 
@@ -52,8 +53,9 @@ impl<'a> TaskAttempts<'a> {
         Ok(attempts)
     }
 
-    /// Returns a task's leases by fencing number. An agent can regain a lease that had ended, so the row and the live
-    /// leases override the ended attempts.
+    /// Returns all leases that a task has had, keyed by the hub's internal attempt number, which can differ from the
+    /// number that users see. An agent can regain a lease that had ended, so the task's final result and its current
+    /// leases override the records of ended attempts.
     fn leases(&self, task: ShardIndex) -> io::Result<BTreeMap<AttemptNumber, Lease>> {
         let mut leases = BTreeMap::new();
         for ended in self.store.attempts(self.job.id, task)? {
@@ -72,7 +74,8 @@ impl<'a> TaskAttempts<'a> {
             && row.recorded <= self.job.index()
             && self.job.record.shows(&row)
             && let RowOutcome::Result(result) = &row.outcome
-            // A provisional failure has ended before its row was written, and is listed already.
+            // A failure that waited for confirmation was recorded as an ended attempt before its row was written, so it
+            // is listed already.
             && leases.get(&row.attempt).is_none_or(|ended| ended.reason != Some(RequeueReason::TaskFailed))
         {
             let lease = Lease {
@@ -92,7 +95,8 @@ impl<'a> TaskAttempts<'a> {
         Ok(leases)
     }
 
-    /// Returns whether an agent's result for this very task has lost against machines with the same class of CPU.
+    /// Returns whether other agents have contradicted this agent's result for this task, and a different class of CPU
+    /// does not explain the difference.
     fn was_outvoted_about(&self, task: ShardIndex, agent: AgentId) -> bool {
         let Some(verification) = self.job.record.task_verification() else { return false };
         let disputes = verification.disputes.iter().filter(|dispute| dispute.task == task);
@@ -101,7 +105,8 @@ impl<'a> TaskAttempts<'a> {
     }
 }
 
-/// Returns the first event as of which an ended attempt is part of its task's history.
+/// Returns the index of the event from which on an ended attempt is listed in its task's history. A view of an earlier
+/// state leaves the attempt out.
 fn known_since(ended: &EndedAttempt) -> EventIndex {
     match ended.start {
         // An interrupted attempt is recorded anew when its logs arrive, but has existed since its assignment.

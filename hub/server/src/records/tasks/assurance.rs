@@ -1,4 +1,4 @@
-//! How far a task's row can be trusted, and the copies behind it.
+//! How far a task's result can be trusted, and access to the results of its individual attempts.
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::records::unreadable;
@@ -8,7 +8,8 @@ use forge_event::{Abandonment, AttemptNumber, RequeueReason, ShardIndex};
 use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
 use forge_tasks::command::TaskResult;
 
-/// Returns the assurance of a row, unless its task was cancelled.
+/// Returns how far a task's result can be trusted: whether it is unchecked, confirmed by another agent, disputed or
+/// recalled. Returns `None` if the task was cancelled.
 pub(super) fn of(table: &TaskTable, row: &TaskRow) -> Option<Assurance> {
     Some(match row.outcome {
         RowOutcome::Cancelled => return None,
@@ -19,7 +20,8 @@ pub(super) fn of(table: &TaskTable, row: &TaskRow) -> Option<Assurance> {
     })
 }
 
-/// See [`forge_api::task::Task::outputs_withheld`].
+/// Returns whether a failed task of a verified job has outputs that are kept from the user, because an attempt produced
+/// them but they were not confirmed. See [`forge_api::task::Task::outputs_withheld`].
 pub(super) fn withholds_outputs(rows: Rows<'_>, row: &TaskRow) -> Result<bool, Problem> {
     if row.has_succeeded || row.outcome == RowOutcome::Cancelled || rows.table.job.task_verification().is_none() {
         return Ok(false);
@@ -31,10 +33,11 @@ pub(super) fn withholds_outputs(rows: Rows<'_>, row: &TaskRow) -> Result<bool, P
     Ok(rows.reader.last_attempt(row.job, row.task, has_output).map_err(unreadable)?.is_some())
 }
 
-/// Looks up a task. With `attempt`, it has that attempt's unchecked result in place of its own.
+/// Looks up a task. If `attempt` is given, the entry has that attempt's unverified result in place of the task's final
+/// result.
 ///
 /// # Errors
-/// 404 if the attempt has no result, or the task has no row that its job shows.
+/// 404 if that attempt has no result, or if the task has no final result that users may see yet.
 pub fn entry(rows: Rows<'_>, task: ShardIndex, attempt: Option<AttemptNumber>) -> Result<Entry, Problem> {
     let entry = rows.entry(task)?;
     let Some(number) = attempt else { return Ok(entry) };

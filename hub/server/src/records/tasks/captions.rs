@@ -1,4 +1,5 @@
-//! Reads the captions of Python calls, which put their arguments and their return values into the table of tasks.
+//! Reads the *captions* of Python calls: short summaries of a call's arguments or return value, which the table of
+//! tasks displays.
 //!
 //! A caption is a line of JSON after the end of a pickle. Captions are only for display, so a call whose caption is
 //! malformed or cannot be read has empty cells.
@@ -20,15 +21,17 @@ use std::ops::Range;
 const BUFFER_BYTES: u64 = 16 << 10;
 /// Captions in a larger blob are ignored, because this node may have to fetch all of it.
 const BLOB_BYTES_MAX: u64 = 256 << 20;
-/// The size of an offset or a length.
+/// The size in bytes of an offset or a length in the blobs that hold the calls' arguments and return values.
 const WORD_BYTES: u64 = 8;
 
-/// The captions of one query. Tasks are mostly read in order, so it keeps what it has read last.
+/// Reads the JSON summaries (captions) of Python calls' arguments and return values for one query. Tasks are mostly
+/// read in order, so it caches what it has read last.
 pub struct Captions<'a> {
     hub: &'a Hub,
     reader: &'a Reader,
     calls: Option<Calls>,
-    /// The job and the first task of the latest batch, and where the contents of its records are.
+    /// The job and the first task of the batch of calls that was read last. `records` has the byte range of each return
+    /// value in that batch.
     batch: Option<(JobId, ShardIndex)>,
     records: Vec<Range<u64>>,
     index: BufferedBlob<'a>,
@@ -36,7 +39,7 @@ pub struct Captions<'a> {
     values: BufferedBlob<'a>,
 }
 
-/// The calls that were submitted, or added to a job, together.
+/// A range of Python calls that were submitted, or added to a job, together, and therefore share one spec.
 struct Calls {
     job: JobId,
     tasks: Range<u64>,
@@ -60,7 +63,7 @@ impl<'a> Captions<'a> {
         }
     }
 
-    /// Returns whether a caption was left out that a later query may be able to read.
+    /// Returns whether a call's arguments or return value were left out because of a read error that may be temporary.
     pub fn has_gaps(&self) -> bool {
         self.index.has_gaps || self.items.has_gaps || self.values.has_gaps
     }
@@ -79,7 +82,8 @@ impl<'a> Captions<'a> {
         Some(arguments)
     }
 
-    /// Returns the fields of the value that a call has returned.
+    /// Returns the named fields that summarise a Python call's return value in the table of tasks. Returns `None` if
+    /// the call failed, if its job has secrets, or if there is no readable summary.
     pub fn fields(&mut self, row: &TaskRow) -> Option<Map<String, Value>> {
         let (job, task) = row.ran_as();
         self.load_calls(job, task)?;
@@ -113,7 +117,8 @@ impl<'a> Captions<'a> {
         self.values.caption(&source, self.records[position].clone())
     }
 
-    /// Makes `calls` those that include a task.
+    /// Loads into `self.calls` the range of calls that includes `task`, with its spec. Returns `None` if that cannot be
+    /// read.
     fn load_calls(&mut self, job: JobId, task: ShardIndex) -> Option<()> {
         if self.calls.as_ref().is_some_and(|calls| calls.job == job && calls.tasks.contains(&u64::from(task))) {
             return Some(());
@@ -139,9 +144,10 @@ impl<'a> Captions<'a> {
 struct BufferedBlob<'a> {
     blobs: &'a dyn Blobs,
     digest: Option<Digest>,
-    /// Whether the last read has succeeded. A lost blob must not be searched for once per call.
+    /// Whether the last read has succeeded. If not, the same blob is not tried again, so that a lost blob is not
+    /// searched for once per call.
     is_readable: bool,
-    /// Whether any read has failed although its blob has not been deleted.
+    /// Whether any read has failed for a reason other than a deleted or lost blob, so that a later query might succeed.
     has_gaps: bool,
     start: u64,
     bytes: Vec<u8>,
@@ -154,7 +160,8 @@ impl BufferedBlob<'_> {
         Some(u64::from_le_bytes(bytes.try_into().ok()?))
     }
 
-    /// Reads the caption at the end of a range. A bare pickle ends with a full stop, so it is never taken for JSON.
+    /// Reads the line of JSON (the caption) that follows the pickle in a byte range. A pickle without a caption ends
+    /// with a full stop, so it is never mistaken for JSON.
     fn caption(&mut self, source: &Source, range: Range<u64>) -> Option<Map<String, Value>> {
         let start = range.start.max(range.end.saturating_sub(FIELDS_BYTES_MAX as u64 + 1));
         let line = self.read(source, start..range.end)?.rsplit(|byte| *byte == b'\n').next()?;
@@ -164,7 +171,8 @@ impl BufferedBlob<'_> {
         serde_json::from_str(&fields_of(line)?).ok()
     }
 
-    /// Returns a range of at most [`BUFFER_BYTES`].
+    /// Returns the bytes of `source` in `range`, which may be at most [`BUFFER_BYTES`] long. Returns `None` if they
+    /// cannot be read.
     fn read<'s>(&'s mut self, source: &'s Source, range: Range<u64>) -> Option<&'s [u8]> {
         let digest = match source {
             Source::Inline { bytes } => return bytes.get(range.start as usize..range.end as usize),

@@ -1,4 +1,4 @@
-//! Explains how two runs of a task differ. Whether they agree is for the rules to say.
+//! Explains how two runs of a task differ. This is only for display: the state machine decides whether they agree.
 
 use forge_api::dispute::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
@@ -6,7 +6,8 @@ use forge_projections::adapter::{Blobs, Fault};
 use forge_tasks::command::{self, TaskResult};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Says how two runs have ended, unless they have ended alike.
+/// Describes how two runs of a task ended differently, for example with different exit codes. Returns `None` if they
+/// ended in the same way.
 pub(super) fn of_outcomes(first: &TaskResult, second: &TaskResult) -> Option<String> {
     let [first, second] = [first, second].map(TaskResult::ending);
     if first == second { None } else { Some(format!("{first}, but {second}")) }
@@ -39,7 +40,8 @@ pub(super) fn of_products(
     Ok(differences)
 }
 
-/// Returns the digests, by name, of one `product` of a run, such as its files or its stdout.
+/// Returns the digests of one kind of output of a run, such as its files or its stdout. The keys are file paths or
+/// field names, or `None` for stdout and for the return value.
 fn digests(
     task: ShardIndex,
     result: &TaskResult,

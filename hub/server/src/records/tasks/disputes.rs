@@ -1,4 +1,4 @@
-//! A job's disputes as users see them.
+//! Describes a job's disputes for users. A dispute arises when agents return different results for the same task.
 
 use super::differences;
 use super::table::{Rows, TaskTable};
@@ -19,7 +19,7 @@ struct TaskRun {
     result: TaskResult,
 }
 
-/// Explains each of a job's disputes.
+/// Lists a job's tasks for which agents returned different results, and says what differed.
 ///
 /// # Errors
 /// If the task rows or the blobs that they refer to cannot be read.
@@ -28,7 +28,8 @@ pub fn list(rows: Rows<'_>) -> Result<Disputes, Problem> {
     Ok(Disputes { data: explained.collect::<Result<_, Problem>>()? })
 }
 
-/// Says what differed between the copies of a disputed task. Returns `None` for any other, or if that is not known.
+/// Says what differed between the runs of a task that failed because agents disagreed about its result. Returns `None`
+/// for any other task, or if the difference is not known.
 pub(super) fn detail(rows: Rows<'_>, row: &TaskRow, outputs_max: usize) -> Option<String> {
     if row.outcome != RowOutcome::Abandoned(Abandonment::Disputed) {
         return None;
@@ -50,7 +51,8 @@ fn first_dissent(dispute: &Dispute) -> usize {
     dispute.results.iter().position(|result| result.product != dispute.results[0].product).unwrap_or(0)
 }
 
-/// Explains a dispute. It lists no differences between runs that have more than `outputs_max` files.
+/// Describes the conflicting results of one task, and how they differ. The differences are left out if a run has more
+/// than `outputs_max` output files.
 fn explain(rows: Rows<'_>, dispute: &Dispute, outputs_max: usize) -> Result<TaskDispute, Problem> {
     let task = dispute.task;
     let mut explained = TaskDispute { task, results: Vec::new(), differences: Vec::new(), outcomes: None };

@@ -1,4 +1,5 @@
-//! The digests by which a receipt describes the files and additions of a finished job of tasks.
+//! Computes the digests that a receipt states for a finished job of tasks: those of its inputs, of its outputs, and of
+//! the tasks that were added after its submission.
 
 use super::saved::{self, Selection};
 use super::table::Rows;
@@ -26,7 +27,7 @@ pub fn inputs(rows: Rows<'_>) -> Result<Option<Files>, Problem> {
     Ok(Some(files.finish()))
 }
 
-/// Describes what `forge job result --save` writes to an empty folder.
+/// Describes a job's output files for its receipt, as `forge job result --save` would write them to an empty folder.
 pub fn outputs(rows: Rows<'_>) -> Result<Files, Problem> {
     let mut files = FileSet::default();
     let selection = Selection { tasks: 0..rows.table.count(), is_failed_only: false };
@@ -38,7 +39,8 @@ pub fn outputs(rows: Rows<'_>) -> Result<Files, Problem> {
     Ok(files.finish())
 }
 
-/// Returns the digest of what was added to the job after its submission, if anything was.
+/// Returns one digest of the specs of all tasks that were added to the job after its submission, or `None` if none were
+/// added.
 pub fn additions(rows: Rows<'_>) -> Result<Option<Digest>, Problem> {
     let job = &rows.table.job;
     let (Some(_), Some(submitted)) = (job.additions(), job.stages.first()) else { return Ok(None) };

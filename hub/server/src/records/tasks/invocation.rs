@@ -21,14 +21,14 @@ use std::collections::{BTreeMap, BTreeSet};
 const CALL_SCRIPT: &str = ".forge/call.py";
 const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with fewer input files" };
 
-/// A task's invocation and its input files.
+/// What one task runs (its command line, environment variables and resources), and its input files.
 pub struct Found {
     pub invocation: TaskInvocation,
     /// Where each of the invocation's `inputs` is stored.
     pub entries: Vec<TreeEntry>,
 }
 
-/// Works out the invocation and the inputs of a job's task `n`.
+/// Works out the command line, the environment variables and the input files of task number `n` of a job.
 pub async fn look_up(requester: &Requester, job: &JobSnapshot, n: &str) -> Result<Found, Problem> {
     let table = TaskTable::of(job)?;
     let task = table.number(n)?;
@@ -44,10 +44,12 @@ pub async fn look_up(requester: &Requester, job: &JobSnapshot, n: &str) -> Resul
     table.query_as(requester, owner, move |rows| describe(&hub, rows, task, caller)).await
 }
 
-/// Rebuilds what a task runs from its spec and plan. Only its submitter sees its variables and private blobs.
+/// Rebuilds what a task runs from its spec and plan. Unless `caller` is the user who submitted the task, the values of
+/// its environment variables are hidden and its private blobs are left out.
 fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>) -> Result<Found, Problem> {
     let TaskTable { id, job, .. } = rows.table;
-    let unreadable = || Problem::new(Code::NotFound, format!("this build cannot read the plan of task {task} of {id}"));
+    let unreadable =
+        || Problem::new(Code::NotFound, format!("this release of the hub cannot read the plan of task {task} of {id}"));
     let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version);
     let adapter = adapter.and_then(|adapter| adapter.tasks()).ok_or_else(unreadable)?;
     let stage = job.stages.first().ok_or_else(unreadable)?;
@@ -138,14 +140,14 @@ struct Recipe {
     env: BTreeMap<String, String>,
     spec: Spec,
     files: Vec<InputFile>,
-    /// The blobs that a call reads.
+    /// The blobs that a Python call reads, such as its pickled function and arguments.
     pickles: BTreeSet<Digest>,
     packages: Vec<String>,
     inline_inputs: BTreeMap<String, String>,
 }
 
 fn bad_payload() -> Fault {
-    Fault::new(FailureCode::BadPayload, "the task's payload is malformed")
+    Fault::new(FailureCode::BadPayload, "the stored description of what the task runs is malformed")
 }
 
 /// Works out the arguments, variables and input files of a `command` task from its payload.
@@ -167,7 +169,8 @@ fn of_command(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Rec
     })
 }
 
-/// Describes a call as a command: a script that loads the pickles, which are among its inputs.
+/// Describes a Python call as an equivalent command: a script that loads the pickled function and arguments, which
+/// become input files.
 fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe, Fault> {
     let payload = python::Payload::decode(payload).ok_or_else(bad_payload)?;
     let python = payload.load_spec(blobs)?;

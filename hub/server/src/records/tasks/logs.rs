@@ -37,7 +37,7 @@ struct Running {
     node: Option<NodeId>,
 }
 
-/// What the state knows about a task.
+/// What the state in memory knows about a task whose output is being read.
 pub struct Found {
     project: ProjectId,
     job: JobId,
@@ -45,15 +45,17 @@ pub struct Found {
     running: Option<Running>,
     /// Whether no further result can be recorded for the task.
     is_closed: bool,
-    /// Whether the task has a result that awaits a verdict.
+    /// Whether an agent has reported an outcome for the task that is not final yet, because another agent may still
+    /// rerun the task.
     is_provisional: bool,
     /// Whether verification may still replace the task's result.
     is_replaceable: bool,
-    /// The agents that the job has outvoted, or `None` if it is not verified.
+    /// The agents whose results in this job were contradicted by other agents, or `None` if the job is not verified.
     outvoted: Option<Vec<AgentId>>,
 }
 
-/// Looks up a task. Of two attempts that race, it prefers the one that the client is `following`, and else the older.
+/// Looks up task number `n` of a job, in order to read its output. If two attempts are running at once, it picks the
+/// one that the client is `following`, and otherwise the older one.
 pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Result<Found, Problem> {
     let FoundJob { id: job, record, world, .. } = job;
     // A client may start to follow a task before its job has been planned.
@@ -86,7 +88,8 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
     })
 }
 
-/// Returns the chunk at `cursor` of the log of attempt `only`, or else of the task's current or last attempt.
+/// Returns the next chunk of a task's stdout or stderr, starting at `cursor`. It reads the output of attempt `only` or,
+/// if that is `None`, of the task's current or last attempt.
 pub async fn read(
     requester: &Requester,
     peers: &Peers,
@@ -96,7 +99,7 @@ pub async fn read(
 ) -> Result<LogChunk, Problem> {
     let may_run_again = (task.is_provisional || task.is_replaceable) && only.is_none();
     let only = match (only, cursor.attempt) {
-        // Its copies would only repeat the log.
+        // The followed attempt has succeeded, so stay with it: the runs that verify it would only repeat its output.
         (None, Some(followed)) if is_compared(requester, &task, followed).await? => Some(followed),
         _ => only,
     };
@@ -123,7 +126,7 @@ pub async fn read(
     Ok(LogChunk { complete: chunk.complete && !may_run_again, ..chunk })
 }
 
-/// Returns whether an attempt has succeeded in a verified job, and has not been outvoted.
+/// Returns whether an attempt in a verified job has succeeded, and other agents have not contradicted its agent.
 async fn is_compared(requester: &Requester, found: &Found, number: AttemptNumber) -> Result<bool, Problem> {
     let Some(outvoted) = &found.outvoted else { return Ok(false) };
     let hub = requester.hub.clone();
@@ -138,8 +141,8 @@ enum Recorded {
     Nothing { is_final: bool },
 }
 
-/// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended
-/// or awaits a verdict.
+/// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's result, once the task has
+/// ended or has an outcome that only waits for confirmation.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     // If the task's row does not answer the request, search the attempts of the task that actually ran. For a reused

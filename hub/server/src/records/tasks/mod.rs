@@ -1,7 +1,9 @@
-//! The tasks of `command` and `python` jobs: their rows, files, logs and values.
+//! The tasks of `command` and `python` jobs: their rows, files, logs and values. A *row* is the record on disk of how a
+//! task ended.
 //!
-//! A verified job's rows are on disk before anyone may use them. [`TaskTable`], [`StoredTasks`] and [`value_page`] pass
-//! on only those that the job shows. Logs are not verified, and are always shown.
+//! The rows of a verified job are written to disk before verification is complete, and so before anyone may use them.
+//! [`TaskTable`], [`StoredTasks`] and [`value_page`] pass on only the rows that users may see. Logs are not verified,
+//! and are always shown.
 
 pub mod assurance;
 mod captions;

@@ -1,7 +1,7 @@
 //! Filters, sorts and pages a job's tasks.
 //!
-//! The order of tasks and the order of completion are indexed. Any other is a scan that keeps only one page in
-//! memory.
+//! There are indexes for the order by task number and for the order of completion. Any other order needs a scan of all
+//! tasks, which keeps only one page in memory.
 
 use super::table::{Entry, Rows, TaskTable};
 use super::tally::Tally;
@@ -183,7 +183,7 @@ impl Filter {
     }
 }
 
-/// A request for one page.
+/// A request for one page of a job's tasks, with its sort order and filter.
 pub struct Listing {
     pub order: Order,
     pub filter: Filter,
@@ -194,7 +194,7 @@ pub struct Listing {
 #[derive(Default)]
 struct Filled {
     tasks: Vec<Task>,
-    /// The key of the last entry that was listed or filtered out.
+    /// The pagination key of the last task that was listed or filtered out, after which the next page starts.
     last: Option<u64>,
     has_more: bool,
 }
@@ -238,7 +238,7 @@ impl Listing {
     /// Returns the tasks of a range that may pass the filter. Running and failed ones are found without reading the others.
     fn candidates<'a>(&self, rows: Rows<'a>, tasks: Range<u64>, descending: bool) -> Result<Entries<'a>, Problem> {
         let states = self.filter.states.as_deref();
-        // The known candidates, and the task from which on any other may be one too.
+        // `known` has the tasks that are known to be candidates. From `unknown_from` on, every task has to be read.
         let (mut known, unknown_from) = if states == Some(&[TaskState::Running]) {
             (Vec::from_iter(rows.table.assigned_tasks()), u64::MAX)
         } else if (states == Some(&[TaskState::Failed]) || self.filter.causes.is_some())
@@ -290,7 +290,8 @@ impl Listing {
         Ok(filled)
     }
 
-    /// Returns the tasks of a sorted page, and one more if there is one. Ties are in the order of tasks.
+    /// Returns the numbers of the tasks on the requested page when sorting by `column`, plus one more task if a next
+    /// page exists. Ties are ordered by task number.
     fn first_by(&self, column: &Column, rows: Rows<'_>) -> Result<Vec<ShardIndex>, Problem> {
         let position = |entry: &Entry| -> Result<(Rank, ShardIndex), Problem> {
             let rank = match column.key(rows, entry)? {

@@ -14,9 +14,10 @@ use forge_tasks::command::number;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The arguments of this many Python calls determine the columns.
+/// How many of a job's first Python calls are read to find out which argument columns its table of tasks has.
 const CALLS_MAX: u64 = 4096;
-/// Maximum number of provisional failures that are listed.
+/// Maximum number of provisional failures in a summary. A failure is provisional while it is not known whether the task
+/// or its agent is at fault.
 const PROVISIONAL_MAX: usize = 8;
 
 /// Summarises the states, failures and result fields of a job's tasks.
@@ -43,7 +44,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     })
 }
 
-/// Describes a group of failures by its first task.
+/// Describes a group of tasks that failed in the same way, using the first of them as the example.
 fn failure_group(rows: Rows<'_>, group: &Group) -> Result<Option<FailureGroup>, Problem> {
     let Some(first) = group.examples.first() else { return Ok(None) };
     let Some(row) = rows.entry(*first)?.row else { return Ok(None) };
@@ -58,7 +59,8 @@ fn failure_group(rows: Rows<'_>, group: &Group) -> Result<Option<FailureGroup>, 
     }))
 }
 
-/// Returns one provisional failure of each group that is not `shown` yet.
+/// Returns examples of failures that are not final yet, because the agent rather than the task may be at fault. There
+/// is one for each kind of failure that is not in `shown`.
 fn provisional_failures(rows: Rows<'_>, mut shown: BTreeSet<GroupKey>) -> Vec<AgentFailure> {
     let mut examples = Vec::new();
     for ended in &rows.table.provisional {
@@ -72,7 +74,8 @@ fn provisional_failures(rows: Rows<'_>, mut shown: BTreeSet<GroupKey>) -> Vec<Ag
     examples
 }
 
-/// Returns the error of each agent that the job has set aside.
+/// Returns an example failure for each agent that gets no more of the job's tasks for a while, because too many of them
+/// failed there.
 fn set_aside(rows: Rows<'_>) -> Result<Vec<AgentFailure>, Problem> {
     let mut failures = Vec::new();
     for excluded in rows.table.job.excluded_agents() {
@@ -125,7 +128,9 @@ fn argument_columns(rows: Rows<'_>) -> Result<Vec<TaskColumn>, Problem> {
     Ok(columns)
 }
 
-/// Summarises the files that tasks have discarded. The example is typical if every successful task resembles it.
+/// Summarises the files that tasks wrote but that were not kept as outputs, with one task as an example. The example
+/// counts as typical if every successful task lists the same number of such files. Returns `None` if no task discarded
+/// any.
 fn discarded(rows: Rows<'_>, discards: &Discards, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {
     let Some((_, task)) = discards.example else { return Ok(None) };
     let discarded = rows.entry(task)?.result().unwrap_or_default().discarded;

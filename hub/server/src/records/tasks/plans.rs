@@ -1,4 +1,5 @@
-//! Finds the plan that describes a task. The plans of additions are read from disk, one at a time.
+//! Finds the plan that describes a task. Tasks that were added to a job after its submission have plans of their own,
+//! which are read from disk one at a time.
 
 use crate::retired::Reader;
 use forge_event::{JobId, ShardIndex};
@@ -26,7 +27,8 @@ pub fn tasks_of(job: &Job) -> Option<TaskList> {
     TaskList::new(tasks, 0, parameters, job.submitted.is_open)
 }
 
-/// The plans of one job.
+/// Looks up the plan for any task of one job: the plan of the original submission, or that of tasks that were added
+/// later.
 pub struct TaskPlans<'a> {
     id: JobId,
     job: &'a Job,
@@ -43,10 +45,10 @@ impl<'a> TaskPlans<'a> {
         TaskPlans { id, job, reader, latest: RefCell::new(submitted.clone()), submitted }
     }
 
-    /// Returns the list that contains one of the job's tasks. Blocks.
+    /// Returns the list of tasks that were submitted or added together with `task`. Blocks the thread.
     ///
     /// # Errors
-    /// If the record of the task's addition cannot be read.
+    /// If the task was added later, and the record of that cannot be read.
     pub fn of(&self, task: ShardIndex) -> io::Result<Rc<TaskList>> {
         if self.submitted.contains(task) {
             return Ok(self.submitted.clone());

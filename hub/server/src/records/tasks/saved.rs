@@ -1,4 +1,5 @@
-//! The files that saving a job's outputs to an empty folder creates. Receipts and archives both describe those.
+//! Works out which files are created when a job's outputs are saved to an empty folder. Receipts and archives both
+//! describe those files.
 
 use super::table::{Entry, Rows};
 use super::workdir;
@@ -14,12 +15,13 @@ use std::ops::Range;
 #[derive(Clone)]
 pub struct Selection {
     pub tasks: Range<u64>,
-    /// Selects the tasks that did not succeed, instead of the usual ones.
+    /// Whether to select only the tasks that did not succeed. Otherwise, the successful tasks are selected, and for
+    /// some jobs the failed ones too (see `includes_failed_tasks`).
     pub is_failed_only: bool,
 }
 
-/// Returns whether the usual selection includes the tasks that failed, as it does for the changes to a working
-/// directory.
+/// Returns whether saving a job's outputs also saves those of its failed tasks. That is the case if the tasks run in a
+/// copy of the user's working directory, unless the job's results are withheld for verification.
 pub fn includes_failed_tasks(job: &Job) -> bool {
     let spec = &job.submitted.spec;
     let has_workdir = if job.submitted.kind == python::KIND {
@@ -30,8 +32,9 @@ pub fn includes_failed_tasks(job: &Job) -> bool {
     has_workdir && !job.withholds_results()
 }
 
-/// Calls `visit` with each output, whose path is the one that it is saved under. Tasks that agree on a file each
-/// contribute it. Returns the number of outputs that are refused, such as the hooks of a repository.
+/// Calls `visit` with each output file of the selected tasks, under the path at which a client saves it. A file that
+/// several tasks wrote identically is visited once for each task. Returns the number of outputs that are refused as
+/// unsafe, such as Git hooks.
 ///
 /// # Errors
 /// If a task's list of files is lost or cannot be read, or any error from `visit`.
@@ -89,7 +92,8 @@ fn saved_paths(
     Ok(outputs.iter().zip(plan.saved_paths(task, &values, outputs)).map(unless_refused).collect())
 }
 
-/// Shows the saving rule what all tasks have changed, because a file keeps its path only if they agree on it.
+/// Builds the rule that decides where changed files are saved, from the changes of all tasks. The rule needs all of
+/// them, because a file keeps its path only if the tasks that wrote it agree on its contents.
 fn rule_for_changes(rows: Rows<'_>, is_failed_only: bool) -> Result<SavingRule, Problem> {
     let mut rule = SavingRule::default();
     let mut path_count = 0;

@@ -1,4 +1,5 @@
-//! A job's tasks as of one state: the finished ones from their rows on disk, and the others from the scheduler.
+//! A job's tasks as of one state. A finished task is read from its *row*, the record on disk of how it ended, and any
+//! other task from the scheduler.
 
 use super::captions::Captions;
 use super::checkpoints::{self, LastCheckpoint};
@@ -37,16 +38,16 @@ use tokio::time::Instant;
 pub struct TaskTable {
     pub id: JobId,
     pub job: Job,
-    /// The state's last event. Rows that were recorded later are ignored.
+    /// The index of the state's last event. Task results that were recorded later are ignored.
     pub index: EventIndex,
-    /// Whether no more rows can be added.
+    /// Whether the job has ended, so that no more of its tasks can finish.
     pub is_final: bool,
     /// The job's tasks, or `None` until it has been planned.
     tasks: Option<TaskList>,
     snapshot: JobSnapshot,
     /// The latest attempt of each task that is assigned, with the number under which users see it. Read on first use.
     leases: OnceLock<BTreeMap<ShardIndex, (AgentId, LeaseId, AttemptNumber)>>,
-    /// The failures that are waiting for a verdict on their agents.
+    /// The failed attempts for which it is not yet known whether the task or its agent is at fault.
     pub(super) provisional: Vec<Arc<EndedAttempt>>,
 }
 
@@ -54,7 +55,7 @@ impl TaskTable {
     /// Reads what the state knows about a job's tasks.
     ///
     /// # Errors
-    /// 404 if its kind has none.
+    /// 404 if the job's kind does not consist of tasks.
     pub fn of(snapshot: &JobSnapshot) -> Result<Arc<TaskTable>, Problem> {
         let FoundJob { id, record: job, world, .. } = snapshot.get();
         if !job.has_tasks() {
@@ -96,7 +97,7 @@ impl TaskTable {
         self.tasks.as_ref().map_or(0, |_| self.job.shard_count)
     }
 
-    /// Returns whether a row exists as of the table's state, and may be seen.
+    /// Returns whether a task's result had been recorded as of the table's state, and is not withheld for verification.
     fn shows(&self, row: &TaskRow) -> bool {
         row.recorded <= self.index && self.job.shows(row)
     }
@@ -124,14 +125,14 @@ impl TaskTable {
     /// Parses the number of one of the job's tasks.
     ///
     /// # Errors
-    /// 404 if there is no such task, or the job skips it.
+    /// 404 if there is no such task, or if the job skips it because it reruns only a sample of another job's tasks.
     pub fn number(&self, text: &str) -> Result<ShardIndex, Problem> {
         let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < self.count());
         let number = number.filter(|number| !self.job.submitted.skips(*number));
         number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", self.id)))
     }
 
-    /// Runs a query within the node's budget.
+    /// Runs a query on the job's tasks on a blocking thread, within the node's memory budget.
     ///
     /// # Errors
     /// Any error from `query`, or if the budget does not allow it.
@@ -177,17 +178,19 @@ impl TaskTable {
     }
 }
 
-/// Returns whether a job's rows can be listed yet. Reused ones precede its plan, and verified ones wait for its end.
+/// Returns whether the results of a job's tasks can be listed yet. They cannot before the job has been planned,
+/// although reused results already exist then. The results of a verified job cannot be listed until the job has ended.
 pub(super) fn lists_rows(job: &Job) -> bool {
     !job.stages.is_empty() && (job.ended.is_some() || !job.withholds_results())
 }
 
-/// Returns the task that is shown as running for a lease. For a batch, this is its last task, which also gets the logs.
+/// Returns the task that is shown as running for a lease. If the lease covers a batch of Python calls, this is the
+/// batch's last task, which also gets the logs.
 pub fn running_task(world: &World, lease: LeaseId) -> ShardIndex {
     world.scheduler.work(lease.job).map_or(lease.shard, |work| work.batch_of(lease.shard).last)
 }
 
-/// A task, and its row if it has finished.
+/// A task's number and, if it has finished, the record of how it ended.
 pub struct Entry {
     pub task: ShardIndex,
     pub row: Option<TaskRow>,
@@ -217,14 +220,16 @@ impl From<TaskRow> for Entry {
 /// A task's arguments or fields, by name.
 pub type Cells = Map<String, Value>;
 
-/// A table with access to its rows and its parameters. All methods block.
+/// Reads a job's tasks during one query: their results on disk, their parameters and their files. All methods block the
+/// thread.
 #[derive(Clone, Copy)]
 pub struct Rows<'a> {
     pub table: &'a TaskTable,
     plans: Option<&'a TaskPlans<'a>>,
     read_arguments: &'a dyn Fn(JobId, ShardIndex) -> Option<Cells>,
     read_fields: &'a dyn Fn(&TaskRow) -> Option<Cells>,
-    /// See [`Captions::has_gaps`].
+    /// Returns whether a read error has left out the arguments or the return value of a Python call. See
+    /// [`Captions::has_gaps`].
     pub(super) has_caption_gaps: &'a dyn Fn() -> bool,
     pub(super) reader: &'a Reader,
     pub blobs: &'a dyn Blobs,
@@ -255,7 +260,7 @@ impl<'a> Rows<'a> {
         }))
     }
 
-    /// Returns the rows of the finished tasks, ordered by task.
+    /// Returns the records of how the finished tasks ended, ordered by task.
     pub fn finished(self) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
         self.finished_among(0..self.table.count())
     }
@@ -268,7 +273,8 @@ impl<'a> Rows<'a> {
         self.visible_rows(self.reader.rows(self.table.id, tasks, false))
     }
 
-    /// Returns the rows with these sequence numbers, in order of completion.
+    /// Returns the records of finished tasks in order of completion. `sequences` selects positions in that order, which
+    /// start at 1.
     pub fn by_completion(
         self,
         sequences: Range<u64>,
@@ -278,7 +284,8 @@ impl<'a> Rows<'a> {
         self.visible_rows(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
-    /// Filters out the rows that the table does not show, and fails once the request has been cancelled.
+    /// Leaves out the task results that are newer than the table's state or are withheld for verification. The iterator
+    /// fails once the request has been cancelled.
     fn visible_rows(
         self,
         rows: io::Result<crate::retired::Rows>,
@@ -302,7 +309,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns what a task is using, if its program is under way.
+    /// Returns the CPU time and memory that a task is using, or `None` unless its program is running.
     pub fn live(self, entry: &Entry) -> Option<LiveUsage> {
         let lease = self.running_lease(entry)?;
         let hub = self.table.hub();
@@ -341,17 +348,19 @@ impl<'a> Rows<'a> {
         self.plan_of(task)?.values(task, self.blobs).map_err(blob_problem)
     }
 
-    /// Returns the arguments in the caption of a Python call. A command has none.
+    /// Returns the arguments of a Python call by name, for display. The result is empty for a command's task.
     pub(super) fn arguments(self, entry: &Entry) -> Cells {
         if !self.table.has_calls() {
             return Cells::new();
         }
-        // A retry need not have the items of the calls that it reuses.
+        // A retry may lack the arguments of the calls whose results it reuses, so read them from the job that ran the
+        // call.
         let (job, task) = entry.row.as_ref().map_or((self.table.id, entry.task), TaskRow::ran_as);
         (self.read_arguments)(job, task).unwrap_or_default()
     }
 
-    /// Returns the fields that a task's agent has reported, or else those in the caption of its return value.
+    /// Returns a task's result fields for display: those that its agent has reported or, for a Python call without any,
+    /// the summary of its return value.
     pub(super) fn fields(self, entry: &Entry) -> Cells {
         let reported = entry.result().unwrap_or_default().parsed_fields();
         match &entry.row {
@@ -360,7 +369,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Returns the files that were sent with the job: for calls, those in the folder in which they run.
+    /// Returns the files that were sent with the job. If a Python job has a working directory, only the files in that
+    /// directory are returned.
     pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
         let submitted = &self.table.job.submitted;
         let adapter = Registry.adapter(&submitted.kind, submitted.adapter_version);
@@ -383,7 +393,7 @@ impl<'a> Rows<'a> {
         Ok(inside)
     }
 
-    /// Describes the files in the job's manifest, and lists the first of them.
+    /// Returns the number, total size and digest of the job's input files, and lists up to `listed_files_max` of them.
     pub fn input_tree(self, listed_files_max: usize) -> Result<InputTree, Problem> {
         let entries = self.inputs()?;
         Ok(InputTree {

@@ -1,4 +1,5 @@
-//! What a job's rows add up to. The tally of a large job is stored, so that each of its rows is read only once.
+//! Summarises the results of a job's finished tasks in a *tally*: their failures by cause, their result fields, and how
+//! far they are verified. The tally of a large job is stored, so that each task's result (its row) is read only once.
 //!
 //! Rows are counted in order of completion, but the tally does not depend on that order unless it exceeds a limit.
 
@@ -21,19 +22,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum total size of the results that one request reads.
+/// Maximum total size of the task results that one request reads in order to summarise a job.
 const SCAN_BYTES_MAX: usize = 256 << 20;
-/// Maximum number of distinct fields that become columns.
+/// Maximum number of distinct result fields that become columns in a job's table of tasks.
 pub(super) const FIELDS_MAX: usize = 256;
-/// Maximum number of tasks that a group of failures lists.
+/// Maximum number of example tasks that are listed for one kind of failure.
 const EXAMPLES_MAX: usize = 10;
 /// Once there are this many groups of failures, all further exception types share one group.
 const EXCEPTION_GROUPS_MAX: usize = 64;
-/// The tally lists the first failed tasks, up to this many.
+/// Maximum number of failed tasks whose numbers a job's summary (`Tally`) keeps. It keeps the lowest numbers.
 const FAILED_MAX: usize = 16_384;
-/// A tally is stored once it has this many rows that the stored one lacks.
+/// A job's summary (`Tally`) is written to disk once it covers this many more finished tasks than the stored copy.
 const UNSTORED_ROWS_MAX: usize = 1024;
-/// The tally of a job with this many finished tasks is kept up to date even if nobody asks for it.
+/// Once a job has this many finished tasks, its summary (`Tally`) is kept up to date in the background, even if nobody
+/// asks for it.
 const LARGE_JOB_TASKS_MIN: u64 = 16_384;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,22 +48,25 @@ pub(super) struct Tally {
     basis: Basis,
     /// The [sequence number](TaskRow::sequence) of the last row that has been counted.
     last_sequence: u64,
-    /// The agents on whose word the counted results rest.
+    /// The agents that computed or confirmed the counted results. If one of them is found wrong, the summary is
+    /// rebuilt.
     contributors: BTreeSet<AgentId>,
     pub by_assurance: BTreeMap<Assurance, u64>,
-    /// This is bounded, because codes and signals have 8 bits, and exception types have [`EXCEPTION_GROUPS_MAX`].
+    /// The failures, grouped by how they failed. The map is bounded, because exit codes and signals have 8 bits, and
+    /// exception types are limited by [`EXCEPTION_GROUPS_MAX`].
     pub groups: BTreeMap<GroupKey, Group>,
     /// The lowest numbers of the tasks that have failed.
     pub failed: BTreeSet<ShardIndex>,
     pub fields: BTreeMap<String, Field>,
     pub has_more_fields: bool,
     pub discards: Discards,
-    /// Whether something has not been counted yet: there were too many rows for one request, or a value was unreadable.
+    /// Whether the summary is incomplete: there were too many tasks for one request to read, or a value was unreadable.
     #[serde(skip)]
     pub is_partial: bool,
 }
 
-/// The parts of the state that a tally depends on, apart from the rows.
+/// The parts of the cluster's state that a job's summary (`Tally`) depends on, apart from the task results. They show
+/// whether a stored summary is still valid.
 #[derive(Default, Serialize, Deserialize)]
 struct Basis {
     index: EventIndex,
@@ -73,25 +78,26 @@ struct Basis {
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Group {
     pub count: u64,
-    /// The lowest numbers of its tasks.
+    /// The lowest numbers of the tasks that failed in this way.
     pub examples: BTreeSet<ShardIndex>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Field {
-    /// The first task that has the field, and its position among that task's.
+    /// The first task that has this result field, and the field's position among that task's fields.
     pub first_use: (ShardIndex, usize),
-    /// Whether all of its values are numbers, apart from nulls. `None` while all are null.
+    /// Whether all values of the field are numbers, apart from nulls. `None` while all are null.
     pub is_numeric: Option<bool>,
 }
 
-/// The tasks that have discarded files.
+/// Counts the tasks that wrote files which were not kept as outputs.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Discards {
     pub task_count: u64,
-    /// Whether the example has failed, and its number: the first successful task, or else the first.
+    /// The task that serves as the example, as whether it has failed and its number. It is the first successful task
+    /// that discarded files, or else the first failed one.
     pub example: Option<(bool, ShardIndex)>,
-    /// The number of successful tasks, by the number of discarded files that they name.
+    /// For each number of discarded files, how many successful tasks list that many.
     pub successes_by_length: BTreeMap<usize, u64>,
 }
 
@@ -101,7 +107,7 @@ pub(super) fn group_key(failure: &TaskFailure) -> GroupKey {
     (failure.cause, failure.exit_code, failure.signal, exception.map(String::from))
 }
 
-/// Adds a task to a set that keeps the lowest `count_max`.
+/// Adds a task to a set that keeps only the `count_max` lowest task numbers.
 fn keep_lowest(tasks: &mut BTreeSet<ShardIndex>, task: ShardIndex, count_max: usize) {
     tasks.insert(task);
     if tasks.len() > count_max {
@@ -121,10 +127,11 @@ impl Basis {
 }
 
 impl Tally {
-    /// Returns the tally of the rows that a table shows. It reads only those that the stored tally lacks.
+    /// Returns the summary of the job's finished tasks that users may see. It starts from the stored summary if that is
+    /// still valid, and reads only the tasks that finished since.
     ///
     /// # Errors
-    /// If the rows cannot be read.
+    /// If the task results cannot be read.
     pub fn of(rows: Rows<'_>) -> Result<Tally, Problem> {
         let table = rows.table;
         let basis = Basis::of(table);
@@ -152,12 +159,14 @@ impl Tally {
             && !has_gaps
             && let Err(error) = table.hub().retired().store_tally(table.id, &tally)
         {
-            tracing::debug!(job = %table.id, %error, "failed to store the tally of a job");
+            tracing::debug!(job = %table.id, %error, "failed to store the summary of a job's tasks");
         }
         Ok(tally)
     }
 
-    /// Returns whether a stored tally is right for the first rows of a table that has this `basis`.
+    /// Returns whether this stored summary is still valid for a state with this `basis`, so that only newer results
+    /// have to be added. It is not, for example, after a recovery, or if an agent behind the counted results has been
+    /// found wrong.
     fn holds_on(&self, basis: &Basis, rows: Rows<'_>) -> bool {
         let own = &self.basis;
         let mut judged = own.verdicts.keys().chain(basis.verdicts.keys());
@@ -178,7 +187,8 @@ impl Tally {
         self.failed.len() < FAILED_MAX
     }
 
-    /// Counts a row, and returns how many bytes that has read.
+    /// Adds one finished task to the summary, and returns the size in bytes of the result and the fields that were
+    /// read.
     fn add(&mut self, rows: Rows<'_>, row: TaskRow) -> usize {
         self.last_sequence = row.sequence;
         self.contributors.extend(row.contributors());
@@ -239,7 +249,8 @@ impl Discards {
     }
 }
 
-/// Keeps the stored tallies of large jobs up to date, so that the first look at one is quick too. Runs until dropped.
+/// Keeps the stored summaries of large jobs' tasks up to date, so that even the first request for a summary is quick.
+/// Runs until dropped.
 pub async fn refresh(hub: Hub, blobs: BlobStore, budget: Budget) {
     // The large jobs of the state, with their number of finished tasks at the last refresh.
     let mut refreshed: BTreeMap<JobId, u64> = BTreeMap::new();
@@ -260,13 +271,14 @@ pub async fn refresh(hub: Hub, blobs: BlobStore, budget: Budget) {
         }
         for id in due {
             if let Err(problem) = refresh_job(&hub, &blobs, &budget, id).await {
-                tracing::debug!(job = %id, detail = problem.detail, "failed to count the rows of a job");
+                tracing::debug!(job = %id, detail = problem.detail, "failed to update the summary of a job's tasks");
             }
         }
     }
 }
 
-/// Counts a job's new rows, within its project's share of the node.
+/// Adds a job's newly finished tasks to its stored summary. The work waits in the queue of the job's project, like a
+/// request.
 async fn refresh_job(hub: &Hub, blobs: &BlobStore, budget: &Budget, id: JobId) -> Result<(), Problem> {
     let Some(job) = Snapshot::present(hub).job(id)? else { return Ok(()) };
     let table = TaskTable::of(&job)?;

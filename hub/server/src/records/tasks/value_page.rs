@@ -1,4 +1,5 @@
-//! A page of the values of a Python job: one binary frame for each stored row, in order of completion.
+//! Pages of a Python job's return values, in order of completion. Each call, or batch of calls that finished together,
+//! is encoded as one binary frame.
 
 use super::table::lists_rows;
 use crate::bodies;
@@ -20,11 +21,12 @@ use std::sync::Arc;
 /// A page ends once it has this many frames, or this many bytes.
 const FRAMES_MAX: u64 = 16_384;
 const PAGE_BYTES_MAX: usize = 2 << 20;
-/// A larger value ends its page, and is streamed instead of being read into memory.
+/// A return value that is larger than this ends its page, and is streamed instead of being read into memory.
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
-/// How long a page of a large job is held back for more frames, since each page costs a request.
+/// How long a page of return values waits for more calls to finish before it is sent, since each page costs a request.
 pub const LINGER: DurationMs = DurationMs(50);
-/// A page is not held back if it would have this many frames, or if no more than this many tasks are unfinished.
+/// A page of return values is sent without waiting for `LINGER` if this many finished tasks are unsent, or if no more
+/// than this many tasks are unfinished.
 const LINGER_TASKS_MAX: u64 = 128;
 
 /// The status byte of a frame.
@@ -35,16 +37,17 @@ enum Status {
     Cancelled = 3,
 }
 
-/// What a client has received so far.
+/// How far a client has read through a Python job's return values.
 #[derive(Clone, Copy)]
 pub struct Cursor {
-    /// The sequence number of the last row received. Sequence numbers start at 1.
+    /// The position, in order of completion, of the last result that the client has received. Positions start at 1.
     pub sequence: u64,
     pub task_count: u64,
 }
 
 impl Cursor {
-    /// Returns whether there is a frame to send, or none can follow.
+    /// Returns whether a waiting request can be answered: a task has finished that the client has not received, or no
+    /// more tasks can finish.
     pub fn has_news(self, job: JobId, world: &World) -> bool {
         self.backlog(job, world).is_none_or(|(unsent, unfinished)| unsent > 0 || unfinished == 0)
     }
@@ -55,8 +58,8 @@ impl Cursor {
             .is_none_or(|(unsent, unfinished)| unsent >= LINGER_TASKS_MAX || unfinished <= LINGER_TASKS_MAX)
     }
 
-    /// Counts the finished tasks that have not been sent, and the unfinished ones. Returns `None` if the job can get no
-    /// more rows.
+    /// Returns the number of finished tasks that have not been sent, and the number of unfinished tasks. Returns `None`
+    /// if the job has ended.
     fn backlog(self, id: JobId, world: &World) -> Option<(u64, u64)> {
         let job = world.jobs.get(id).filter(|job| job.ended.is_none())?;
         if !lists_rows(job) {
@@ -79,23 +82,24 @@ pub struct ValuePage {
     pub next: Option<Cursor>,
 }
 
-/// What one state knows about a Python job's values. Every call asks for them, so this copies little of that state.
+/// What is needed from the cluster's state to read a Python job's return values. Clients ask for values very often, so
+/// this copies only a few fields.
 #[derive(Clone)]
 pub struct Values {
     pub job: JobId,
     pub project: ProjectId,
-    /// The state's last event. Rows that were recorded later are ignored.
+    /// The index of the state's last event. Task results that were recorded later are ignored.
     pub index: EventIndex,
     lists_rows: bool,
-    /// The job, if it does not show all of its rows.
+    /// The job, if it withholds some results until verification is complete. It is needed to decide which ones to send.
     withholding: Option<Arc<Job>>,
     has_ended: bool,
-    /// The number of the job's tasks, unless more may be added.
+    /// The number of the job's tasks, or `None` if the job has not been planned or more tasks may be added.
     final_count: Option<u64>,
 }
 
 impl Values {
-    /// Looks at a job.
+    /// Takes from the state what is needed to read the job's return values.
     ///
     /// # Errors
     /// 404 if it is not a Python job.

@@ -12,14 +12,15 @@ use forge_projections::adapter::MemoryCause;
 use forge_projections::jobs::Job;
 use forge_tasks::command::{ClientPaths, Spec, TreeEntry};
 
-/// A page ends with the task that takes it to this many files.
+/// A page of changed files ends after the task with which it reaches this many files.
 const PAGE_FILES: usize = 50_000;
-/// Maximum number of earlier jobs whose files a retry replaces, and of those files.
+/// When a retry's files are saved, they may overwrite what the failed tasks of earlier jobs wrote. These limit how many
+/// earlier jobs, and how many of their files, are considered.
 const RETRIED_JOBS_MAX: usize = 20;
 const RETRIED_FILES_MAX: usize = 200_000;
-/// Maximum number of deleted files that are named.
+/// Maximum number of deleted files that a response lists by name.
 const DELETED_MAX: usize = 100;
-/// An estimate of the memory for each path that the rule knows, and for each file of a page.
+/// Estimated memory in bytes for each path that the `SavingRule` has recorded, and for each file on a page.
 pub(super) const PATH_BYTES: usize = 128;
 const FILE_BYTES: usize = 1024;
 pub(super) const FILES: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with fewer output files" };
@@ -33,7 +34,8 @@ pub struct Query {
     pub is_strict: bool,
 }
 
-/// Returns a page of a job's changes.
+/// Returns a page of the files that a job's tasks have changed in their working directory, with where a client should
+/// save each.
 ///
 /// # Errors
 /// If the job has no tasks, or its rows cannot be read.
@@ -46,7 +48,7 @@ pub async fn changes(requester: &Requester, job: &JobSnapshot, query: Query) -> 
     for _ in 0..RETRIED_JOBS_MAX {
         let Some(id) = retried_job(&retry.job) else { break };
         let Some(earlier) = job.other(id)? else { break };
-        // Anyone can set the label, so it may name any job.
+        // Anyone can set the `retry-of` label, so it may name any job.
         let record = earlier.get().record;
         if !is_own(record) || record.project() != table.job.project() || !record.has_tasks() {
             break;
@@ -63,7 +65,8 @@ fn retried_job(job: &Job) -> Option<JobId> {
     id.parse().ok()
 }
 
-/// Returns what a job's failed tasks have written, under both of the paths at which it may have been saved.
+/// Returns the files that a job's failed tasks have written. Each is listed under both paths at which a client may have
+/// saved it: inside the task's own folder, and at its plain path.
 fn partial_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
     let mut files = Vec::new();
     for entry in finished(rows, true)? {
@@ -78,7 +81,8 @@ fn partial_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
     Ok(files)
 }
 
-/// Returns a job's inputs. Those in the folder to which it saves are also listed by their paths within that folder.
+/// Returns a job's input files. Those inside the folder to which the job's outputs are saved are listed a second time,
+/// by their paths within that folder.
 pub(super) fn sent_files(rows: Rows<'_>) -> Result<Vec<TreeEntry>, Problem> {
     let mut files = rows.inputs()?;
     let client = serde_json::from_slice::<Spec>(&rows.table.job.submitted.spec).ok().and_then(|spec| spec.client);

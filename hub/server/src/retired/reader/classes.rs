@@ -1,4 +1,4 @@
-//! Finds and totals retired jobs through their index, without reading their records.
+//! Finds and totals the finished jobs on disk through their index, without reading their records.
 
 use super::super::Term;
 use super::super::recent::Entries;
@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 
-/// A project's jobs with one term and kind that ended in the same state. Each class is indexed and counted separately.
+/// One section of the index of finished jobs: the jobs of a project that have the same kind, the same final state, and
+/// one search term (such as a name or a label) in common. Each class is listed and counted separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Class {
     term: Term,
@@ -23,7 +24,7 @@ pub struct Class {
 }
 
 impl Class {
-    /// Returns the classes that a job is in.
+    /// Returns the index classes that a job is in, one for each of its search terms.
     fn of(RetiredJob { job, .. }: &RetiredJob) -> Vec<Class> {
         let class = |term| Class { term, project: job.project(), kind: job.submitted.kind.clone(), state: job.state };
         Term::of(job).into_iter().map(class).collect()
@@ -49,7 +50,8 @@ pub struct Totals {
 }
 
 impl Reader {
-    /// Returns classes that together have each retired job once, for one project or for all.
+    /// Returns index classes (sets of jobs with the same project, kind and final state) that together contain each job
+    /// in the database exactly once. They cover one project, or all projects if `project` is `None`.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -57,7 +59,8 @@ impl Reader {
         self.classes_with(&[Term::ANY], project)
     }
 
-    /// Like [`Reader::classes`], for the jobs that have any of `terms`.
+    /// Like [`Reader::classes`], but returns the index classes of the jobs that have any of the search `terms`, such as
+    /// a name or a label.
     pub fn classes_with(&self, terms: &[Term], project: Option<ProjectId>) -> io::Result<Vec<Class>> {
         let (first, end) = project.map_or((0, u64::MAX), |project| (project.0, project.0 + 1));
         let table = self.transaction.open_table(CLASSES).map_err(failure)?;
@@ -79,7 +82,8 @@ impl Reader {
         Ok(Vec::from_iter(classes))
     }
 
-    /// Returns about how many jobs some classes have. The queued changes are not counted.
+    /// Returns roughly how many jobs are in these sections of the index. Changes that are not yet written to disk are
+    /// not counted.
     pub fn estimated_count(&self, classes: &[Class]) -> io::Result<u64> {
         let mut total = 0;
         for class in classes {
@@ -89,7 +93,8 @@ impl Reader {
         Ok(total)
     }
 
-    /// Returns, for each class, the ids of its jobs within `ids`. [`merge`](super::merge) combines them.
+    /// Returns one sequence of job IDs for each of these sections of the index, limited to the range `ids`.
+    /// [`merge`](super::merge) combines the sequences.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -108,7 +113,8 @@ impl Reader {
         classes.iter().map(of_class).collect()
     }
 
-    /// Returns the totals of the jobs within `ids` that have retired from `world`, for each of `classes` that has any.
+    /// Returns the number and the cost of the jobs in each of these sections of the index, limited to the range `ids`.
+    /// Jobs that `world` still has in memory are not counted, and sections without any job are left out.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -153,7 +159,8 @@ impl Reader {
         Ok(totals)
     }
 
-    /// Adds up a class's jobs within `ids`: whole buckets at once, and the jobs at either end one by one.
+    /// Returns the number and the total charge of the jobs within `ids` in one section of the index. It uses the stored
+    /// totals for whole blocks of `BUCKET_IDS` IDs, and adds the jobs at either end one by one.
     fn sum_ids(&self, class: &Class, ids: Range<u64>) -> io::Result<Sums> {
         let buckets = ids.start.div_ceil(BUCKET_IDS)..ids.end / BUCKET_IDS;
         if buckets.is_empty() {
@@ -165,7 +172,8 @@ impl Reader {
         Ok((count_before + count + count_after, charged_before + charged + charged_after))
     }
 
-    /// Adds up the job counts and charges of a class's entries whose keys end in one of `numbers`.
+    /// Adds up the job counts and charges that `table` stores for one section of the index, over the keys whose last
+    /// part is in `numbers`.
     fn sum(
         &self,
         table: TableDefinition<ClassKey<'static>, Sums>,

@@ -1,4 +1,5 @@
-//! The index of retired jobs. A *class* is a project's jobs with one term, kind and final state.
+//! The index of the finished jobs on disk. A *term* is something that jobs are searched by, such as a name or a label.
+//! A *class* is the set of a project's jobs with the same term, kind and final state.
 //!
 //! A job is in one class for each of its terms. Every class lists its jobs and keeps their totals.
 
@@ -11,16 +12,20 @@ use std::io;
 /// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
 pub const BUCKET_IDS: u64 = 1 << 16;
 
-/// The key of a class index: term, project, kind, state, and a job id, a bucket number or 0, depending on the table.
+/// A key in the tables that index finished jobs: search term, project, kind, final state, and a last part that depends
+/// on the table. It is a job ID in `BY_CLASS`, the number of a block of IDs in `BUCKETS`, and 0 in `CLASSES`.
 pub type ClassKey<'k> = ([u8; 16], u64, &'k str, u8, u64);
 /// A number of jobs, and the micro-credits that they were charged.
 pub type Sums = (u64, u128);
 
-/// An index of the jobs by class and id.
+/// An index of the finished jobs by search term, project, kind, final state and ID. Each value is a count of 1 and the
+/// job's charge.
 pub const BY_CLASS: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::new("by_term");
-/// The number and the cost of each class's jobs, for every range of [`BUCKET_IDS`] ids.
+/// The number and the cost of the finished jobs with the same search term, project, kind and final state, for every
+/// block of [`BUCKET_IDS`] IDs.
 pub const BUCKETS: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::new("term_buckets");
-/// The number and the cost of all jobs of each class. The last part of the key is always 0.
+/// The number and the cost of all finished jobs with the same search term, project, kind and final state. The last part
+/// of the key is always 0.
 pub const CLASSES: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::new("term_totals");
 
 /// Returns a job's keys in [`BY_CLASS`].
@@ -29,7 +34,7 @@ pub fn keys(RetiredJob { id, job, .. }: &RetiredJob) -> Vec<ClassKey<'_>> {
     Term::of(job).into_iter().map(key).collect()
 }
 
-/// The index within a write transaction.
+/// The three tables that index finished jobs, opened within a write transaction.
 pub struct ClassTables<'t> {
     by_class: Table<'t, ClassKey<'static>, Sums>,
     buckets: Table<'t, ClassKey<'static>, Sums>,
@@ -59,7 +64,8 @@ impl<'t> ClassTables<'t> {
         Ok(())
     }
 
-    /// Removes a job whose keys are unknown, by scanning the whole index.
+    /// Removes a job from the index by scanning all of it. This is needed if the job's record is corrupt, so that its
+    /// keys are unknown.
     pub fn remove_unknown(&mut self, id: u64) -> io::Result<()> {
         let mut found = Vec::new();
         for (key, sums) in self.by_class.iter().map_err(failure)?.map_while(Result::ok) {

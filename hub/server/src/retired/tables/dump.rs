@@ -1,4 +1,6 @@
-//! The dump of the projection: a frame with its position, and then the entries of each primary table followed by an empty frame.
+//! Dumps and imports the database of finished jobs. A dump is a sequence of checksummed frames: one that says how far
+//! into the log the database is current, and then the entries of each table that is not an index. An empty frame ends
+//! each table.
 //!
 //! Exporting checks every record against its checksum, its key and its index entries. Importing rebuilds the indexes.
 
@@ -43,7 +45,7 @@ fn walk<K: Key, V: Value>(
     walked.or_else(handle_error)
 }
 
-/// Calls `visit` with each blob, in the order of their digests.
+/// Calls `visit` with the record of each blob that belongs to a task, in the order of the blobs' digests.
 pub fn blobs(
     transaction: &ReadTransaction,
     on_damage: OnDamage<'_>,
@@ -122,7 +124,8 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
     out.write_all(&end_of_table)
 }
 
-/// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
+/// Replaces the database's contents with a dump, unless the database is already at least as recent. Returns the point
+/// in the log up to which the database is then current.
 ///
 /// # Errors
 /// If the dump is malformed, or on I/O errors.
@@ -151,7 +154,10 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
 }
 
 fn malformed(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the dump of retired jobs is malformed: {reason}"))
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the dump of the database of finished jobs is malformed: {reason}"),
+    )
 }
 
 /// Calls `each` with the value and the bytes of every frame up to the next empty one.

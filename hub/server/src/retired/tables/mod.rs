@@ -1,10 +1,11 @@
-//! The tables of the projection, and the transactions that change them.
+//! The tables of the database of finished jobs, and the transactions that change them.
 //!
 //! Only [`JOBS`], [`SOURCES`], [`ROWS`], [`ATTEMPTS`], [`ADDITIONS`], [`BLOBS`] and the position are primary. The
 //! other tables are indexes.
 //!
-//! A job can have millions of rows, so they are never copied or deleted in one step. One row refers to a whole range
-//! of reused ones, and rows that no job refers to any more are purged a few at a time.
+//! A job can have millions of *rows*, the records of how its tasks ended, so they are never copied or deleted in one
+//! step. A job that reuses results stores one row that refers to a whole range of an earlier job's rows. Rows that no
+//! job refers to any more are purged a few at a time.
 
 pub mod classes;
 pub mod dump;
@@ -24,38 +25,44 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::RangeInclusive;
 
-/// The version byte of each frame. It does not follow the cluster format, because records outlive it: see [`cbor`].
+/// The version byte of each stored record. It does not change with the cluster format, because records are kept across
+/// upgrades: see [`cbor`].
 const VERSION: u8 = 1;
-/// A project, the two parts of a [`GroupId`], and a job.
+/// A key of `BY_GROUP`: the project, the owner and the name's hash from the [`GroupId`], and the job's ID.
 type GroupKey = (u64, u64, [u8; 5], u64);
 type AttemptKey = (u64, ShardIndex, AttemptNumber);
 
 pub const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
-/// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
+/// Each finished job's record by its ID. The record is wrapped in a frame with a checksum, because redb does not verify
+/// checksums when it reads.
 pub const JOBS: TableDefinition<u64, &[u8]> = TableDefinition::new("jobs");
-/// Each job's project, end time and id.
+/// An index of the finished jobs by project, end time and ID, with which expired jobs are found.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
-/// Each [`Member`] of a group, in a frame.
+/// An index of the finished jobs by group. Each value is a checksummed [`Member`], which has what is needed to total
+/// the group.
 pub const BY_GROUP: TableDefinition<GroupKey, &[u8]> = TableDefinition::new("by_group");
-/// Each row by its job and task, in a frame.
+/// The record of how each task ended (a checksummed `TaskRow`), by job and task number.
 pub const ROWS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("rows");
-/// Each row's task by its job and [`TaskRow::sequence`].
+/// An index of tasks in order of completion: maps a job and a [`TaskRow::sequence`] to the task's number.
 pub const BY_SEQUENCE: TableDefinition<(u64, u64), u64> = TableDefinition::new("by_sequence");
-/// Each attempt that did not finish its task, by its job, task and number, in a frame.
+/// The checksummed record of each attempt that did not finish its task, by job, task and attempt number.
 pub const ATTEMPTS: TableDefinition<AttemptKey, &[u8]> = TableDefinition::new("attempts");
-/// Each addition to an open job by its job and first task, in a frame.
+/// The checksummed record of each request that added tasks to an open job, by job and the number of the first added
+/// task.
 pub const ADDITIONS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("additions");
-/// Each blob of a task by its [`blob_key`], in a frame.
+/// The checksummed record of each blob that belongs to a task, by its [`blob_key`].
 pub const BLOBS: TableDefinition<BlobKey, &[u8]> = TableDefinition::new("blobs");
 const BLOBS_BY_JOB: TableDefinition<(u64, [u8; 32], u64), ()> = TableDefinition::new("blobs_by_job");
-/// Each job with a *source*, which is a job whose rows and blobs it has: the job itself, or one that it reuses.
+/// Pairs of a job and one of its *sources*. A source is a job whose task results and blobs the first job uses: the job
+/// itself, or an earlier job whose results it reuses.
 pub const SOURCES: TableDefinition<(u64, u64), ()> = TableDefinition::new("sources");
-/// The reverse index of `SOURCES`: each source job, paired with a job that uses its rows.
+/// The reverse index of `SOURCES`: each job that has task results, paired with a job that uses those results.
 const USERS: TableDefinition<(u64, u64), ()> = TableDefinition::new("users");
-/// The jobs whose rows no job uses any more. Those rows are purged a few at a time.
+/// The deleted jobs whose task results no other job uses any more. Those results are purged a few at a time.
 const GARBAGE: TableDefinition<u64, ()> = TableDefinition::new("garbage");
 
-/// What has been counted in a job's rows so far, in a frame. This is only a cache, which may lag or be missing.
+/// The summary of each large job's task results, as far as they have been counted. This is only a cache, which may lag
+/// or be missing.
 pub const TALLIES: TableDefinition<u64, &[u8]> = TableDefinition::new("tallies");
 
 pub type BlobKey = ([u8; 32], u64, u64);
@@ -71,15 +78,17 @@ fn keys_of(job: u64) -> RangeInclusive<(u64, u64)> {
     (job, 0)..=(job, u64::MAX)
 }
 
-/// Returns a job's sources, oldest first.
+/// Returns the IDs of the jobs whose task results `job` uses, including its own, oldest first.
 fn sources_of(sources: &impl ReadableTable<(u64, u64), ()>, job: u64) -> io::Result<Vec<u64>> {
     let entries = sources.range(keys_of(job)).map_err(failure)?;
     entries.map(|entry| entry.map(|(key, _)| key.value().1).map_err(failure)).collect()
 }
 
-/// Returns a row that [`BY_SEQUENCE`] lists.
+/// Returns the task result under `key`, a job and a task that the index [`BY_SEQUENCE`] lists. A missing result means
+/// that the database is corrupt.
 pub fn listed_row(rows: &impl ReadableTable<(u64, u64), &'static [u8]>, key: (u64, u64)) -> io::Result<TaskRow> {
-    let bytes = rows.get(key).map_err(failure)?.ok_or_else(|| corrupt("an indexed row is missing"))?;
+    let bytes =
+        rows.get(key).map_err(failure)?.ok_or_else(|| corrupt("a task result that an index lists is missing"))?;
     decode(bytes.value())
 }
 
@@ -120,7 +129,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     parse(bytes).map_err(corrupt)
 }
 
-/// Creates the tables of a new database, and returns the database's position.
+/// Creates the tables if the database is new, and returns the point in the log up to which the database is current.
 pub fn prepare(database: &Database) -> io::Result<Position> {
     let has_tables = database.begin_read().map_err(failure)?.list_tables().map_err(failure)?.next().is_some();
     if has_tables {
@@ -144,7 +153,7 @@ pub fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<
     table.get(()).map_err(failure)?.map_or(Ok(Position::default()), |bytes| decode(bytes.value()))
 }
 
-/// Starts a write transaction, and returns it with the position that the database has stored.
+/// Starts a write transaction, and returns it with the point in the log up to which the database is current.
 fn begin(database: &Database) -> io::Result<(WriteTransaction, Position)> {
     let mut transaction = database.begin_write().map_err(failure)?;
     // Enable redb's quick repair. Without it, opening the database after a crash would read the whole file.
@@ -203,7 +212,8 @@ pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, R
     commit(transaction, position)
 }
 
-/// Stores a job's tally, unless the database has none of its rows, and would thus never remove it.
+/// Caches the summary (tally) of a job's task results. Does nothing if the database has no task records of the job,
+/// because the summary would then never be removed.
 pub fn store_tally(database: &Database, job: u64, tally: &impl Serialize) -> io::Result<()> {
     let (transaction, position) = begin(database)?;
     let mut tables = Tables::open(&transaction)?;
@@ -214,7 +224,8 @@ pub fn store_tally(database: &Database, job: u64, tally: &impl Serialize) -> io:
     commit(transaction, position)
 }
 
-/// Removes up to `count_max` rows and blobs that no job has any more, and returns whether there were any.
+/// Removes up to `count_max` task results and other records of deleted jobs that no job uses any more, and returns
+/// whether there were any.
 pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
     let garbage = database.begin_read().map_err(failure)?.open_table(GARBAGE).map_err(failure)?;
     if garbage.first().map_err(failure)?.is_none() {
@@ -238,7 +249,8 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
     commit(transaction, position).map(|()| true)
 }
 
-/// Removes the jobs that retired and the rows that were added after `position`, and makes that the database's position.
+/// Rolls the database back to `position` in the log, by removing the jobs and the task records that were added after
+/// it.
 pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     let (transaction, _) = begin(database)?;
     let mut tables = Tables::open(&transaction)?;
@@ -359,7 +371,8 @@ impl<'t> Tables<'t> {
         self.classes.remove_unknown(id)
     }
 
-    /// Stores a row. It replaces any that a verified job has recalled from the same task.
+    /// Stores a task's result. It replaces any earlier result of the same task, which a verified job may have
+    /// withdrawn.
     fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
         let task = u64::from(row.task);
         let replaced = self.rows.insert((row.job.0, task), encoded).map_err(failure)?;
@@ -373,7 +386,8 @@ impl<'t> Tables<'t> {
         self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
     }
 
-    /// Records a job's blob. If several additions to the job bring the same blob, the first record is kept.
+    /// Records a job's blob. If several requests that add tasks to the job bring the same blob, the first record is
+    /// kept.
     fn add_blob(&mut self, blob: &TaskBlob, encoded: &[u8]) -> io::Result<()> {
         let key @ (digest, job, upload) = blob_key(blob);
         if self.blobs.get(key).map_err(failure)?.is_none() {
@@ -413,7 +427,7 @@ impl<'t> Tables<'t> {
         self.additions.insert(addition_key(addition), encoded).map(drop).map_err(failure)
     }
 
-    /// Removes one of a job's additions. Returns `false` if there are none left.
+    /// Removes the record of one request that added tasks to a job. Returns `false` if there are none left.
     fn remove_one_addition(&mut self, job: u64) -> io::Result<bool> {
         let first = self.additions.range(keys_of(job)).map_err(failure)?.next();
         let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
@@ -421,7 +435,8 @@ impl<'t> Tables<'t> {
         Ok(true)
     }
 
-    /// Returns the sequence number and the task of the last row that a job added.
+    /// Returns the job's most recently stored task result, as its position in the order of completion and its task
+    /// number.
     fn last_row(&self, job: u64) -> io::Result<Option<(u64, u64)>> {
         let Some(last) = self.by_sequence.range(keys_of(job)).map_err(failure)?.next_back() else { return Ok(None) };
         let (key, task) = last.map_err(failure)?;
@@ -434,7 +449,7 @@ impl<'t> Tables<'t> {
         self.by_sequence.remove((job, sequence)).map(drop).map_err(failure)
     }
 
-    /// Records that `job` uses the rows and blobs of `source`, which keeps them from being purged.
+    /// Records that `job` uses the task results and blobs of the job `source`, which keeps them from being purged.
     fn add_source(&mut self, job: u64, source: u64) -> io::Result<()> {
         if self.sources.get((job, source)).map_err(failure)?.is_none() {
             self.sources.insert((job, source), ()).map_err(failure)?;
@@ -444,7 +459,8 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Drops a job's references to rows. Rows that no other job refers to are marked as garbage.
+    /// Records that a deleted job uses no task results any more, neither its own nor reused ones. Results that no other
+    /// job uses are marked for purging.
     fn remove_sources(&mut self, job: u64) -> io::Result<()> {
         self.tallies.remove(job).map_err(failure)?;
         for source in sources_of(&self.sources, job)? {

@@ -18,8 +18,9 @@ use std::path::{Path, PathBuf};
 const OBJECTS_DIR: &str = "objects";
 const INCOMPLETE_DIR: &str = ".incomplete";
 const LOCK_FILE: &str = ".lock";
-/// Holds a backup's position in its directory. Names cannot order backups, because a clock can be wrong, and neither can
-/// event indices, because those of a restored copy run ahead of the original's.
+/// The file that holds a backup's sequence number, which orders the backups in a directory. Their names cannot order
+/// them, because a clock can be wrong. Nor can event indices, because those of a restored cluster run ahead of the
+/// original's.
 const SEQUENCE_FILE: &str = "sequence";
 
 /// Why a backup could not be received, read or deleted.
@@ -62,7 +63,7 @@ fn read_sequence(dir: &Path) -> Result<u64, BackupError> {
     }
     let contents = fs::read(&path).map_err(cannot_access(&path))?;
     let sequence = String::from_utf8_lossy(&contents).trim().parse::<u64>();
-    let reason = "it is not a number; delete it to make this backup count as the oldest";
+    let reason = "the file does not contain a number; delete the file to make this backup count as the oldest";
     sequence.map_err(|_| BackupError::Corrupt { path, reason: reason.into() })
 }
 
@@ -88,7 +89,7 @@ fn digest_of(path: &Path) -> io::Result<Digest> {
     Ok(Digest(blake3::Hasher::new().update_reader(File::open(path)?)?.finalize().into()))
 }
 
-/// Returns the digest that an object's file is named after.
+/// Returns the digest that the file of a blob or an archive segment is named after, or `None` for any other name.
 fn digest_in_name(path: &Path) -> Option<Digest> {
     path.file_name().and_then(|name| unhex(name.to_str()?)).map(Digest)
 }
@@ -123,7 +124,7 @@ impl Backup {
     /// Checks one of the backup's own files against its digest in the manifest.
     fn check_file(&self, name: &str) -> Result<(), BackupError> {
         if !is_backup_file(name) {
-            let reason = format!("it lists {name:?}, which is not a file of a backup");
+            let reason = format!("the manifest lists {name:?}, which is not a file of a backup");
             return Err(BackupError::Corrupt { path: self.dir.join(MANIFEST_FILE), reason });
         }
         let path = self.dir.join(name);
@@ -134,7 +135,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Lists the objects that the backup refers to.
+    /// Lists the blobs and archive segments that the backup refers to.
     ///
     /// # Errors
     /// If the list cannot be read.
@@ -143,22 +144,26 @@ impl Backup {
         let lines = BufReader::new(File::open(&path).map_err(cannot_access(&path))?).lines();
         Ok(lines.map(move |line| {
             let object = Object::parse(&line.map_err(cannot_access(&path))?);
-            object.ok_or_else(|| BackupError::Corrupt { path: path.clone(), reason: "invalid line".into() })
+            object.ok_or_else(|| BackupError::Corrupt {
+                path: path.clone(),
+                reason: "invalid line in the list of blobs and archive segments".into(),
+            })
         }))
     }
 
-    /// Returns where an object is kept, whether or not it exists.
+    /// Returns the path at which the directory of backups keeps a blob or an archive segment, whether or not the file
+    /// exists.
     pub fn object_path(&self, digest: &Digest) -> PathBuf {
         let hex = digest.hex();
         self.dir.with_file_name(OBJECTS_DIR).join(&hex[..2]).join(hex)
     }
 
-    /// Returns whether an object's file exists and has the right size.
+    /// Returns whether the file of a blob or an archive segment exists and has the right size.
     pub fn has(&self, object: &Object) -> bool {
         fs::metadata(self.object_path(&object.digest)).is_ok_and(|file| file.len() == object.bytes)
     }
 
-    /// Returns whether an object's file can be read and has the right contents.
+    /// Returns whether the file of a blob or an archive segment can be read and matches its digest.
     pub fn is_intact(&self, object: &Object) -> bool {
         digest_of(&self.object_path(&object.digest)).is_ok_and(|found| found == object.digest)
     }
@@ -187,7 +192,8 @@ impl BackupFolder {
         }
     }
 
-    /// Reads all objects, and returns those that are unreadable or do not match their digest.
+    /// Reads all blobs and archive segments in the directory, and returns those that are unreadable or do not match
+    /// their digest.
     ///
     /// # Errors
     /// If the objects cannot be listed.
@@ -204,7 +210,7 @@ impl BackupFolder {
         Ok(corrupt)
     }
 
-    /// Starts to receive a backup, in place of any that was not published.
+    /// Starts to receive a new backup, after deleting any incomplete one.
     ///
     /// # Errors
     /// On I/O errors.
@@ -215,7 +221,8 @@ impl BackupFolder {
         Ok(Receiver::new(dir))
     }
 
-    /// Deletes the backup that was not published, if there is one. Its objects stay for the next attempt.
+    /// Deletes the incomplete backup, if there is one. The blobs and archive segments that it has downloaded stay for
+    /// the next attempt.
     ///
     /// # Errors
     /// On I/O errors.
@@ -224,7 +231,8 @@ impl BackupFolder {
         if dir.exists() { fs::remove_dir_all(&dir).map_err(cannot_access(&dir)) } else { Ok(()) }
     }
 
-    /// Checks a received backup. Fetch its objects next, and then [publish](BackupFolder::publish) it.
+    /// Checks a received backup. Next, download the blobs and archive segments that it refers to, and then
+    /// [publish](BackupFolder::publish) it.
     ///
     /// # Errors
     /// If it is truncated or corrupt, or the directory belongs to another cluster.
@@ -262,8 +270,8 @@ impl BackupFolder {
         Ok(Backup { dir, ..backup })
     }
 
-    /// Deletes all backups except `newest` and the `count - 1` latest others, and then the objects that none of those
-    /// needs. Returns the number of backups deleted.
+    /// Deletes all backups except `newest` and the `count - 1` latest others, and then the blobs and archive segments
+    /// that none of the remaining backups needs. Returns the number of backups deleted.
     ///
     /// # Errors
     /// On I/O errors, or if a backup that is to be kept is corrupt. Nothing has been deleted in the latter case.

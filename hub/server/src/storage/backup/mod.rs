@@ -28,15 +28,16 @@ use tokio::sync::{Semaphore, mpsc};
 use tracing::{info, warn};
 
 const MANIFEST_FILE: &str = "manifest.json";
-/// Lists one [`Object`] per line.
+/// The file in a backup that lists its blobs and archive segments, one [`Object`] per line.
 const OBJECTS_FILE: &str = "objects.txt";
 /// The files of the data directory that a backup copies as they are. They include private keys.
 const NODE_FILES: [&str; 4] = ["node.toml", "node.key", "ca.pem", "ca.key"];
 /// Maximum number of backups that a node streams at once.
 const BACKUPS_MAX: usize = 2;
-/// Maximum number of chunks that wait for the client.
+/// Maximum number of chunks of a backup that are buffered until the client reads them.
 const CHUNKS_MAX: usize = 4;
-/// A backup is abandoned if its client reads nothing for this long, because it keeps the log from being purged.
+/// A backup is abandoned if its client reads nothing for this long, because a running backup keeps old log entries from
+/// being deleted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether a backup can have a file of this name. Any other name might lead out of its directory.

@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-/// Starts the file that the record names.
+/// The kind of record that starts a new file of the backup. Its body is the file's name.
 const FILE: u8 = 1;
 const DATA: u8 = 2;
 /// The last record of a complete backup.

@@ -27,12 +27,13 @@ pub(super) async fn run(store: &BlobStore) {
     }
 }
 
-/// The work that the next round need not repeat.
+/// What earlier rounds of cache maintenance have done, so that the next round need not repeat it.
 #[derive(Default)]
 struct Done {
-    /// The directory's count of changes when the cache was last found within its limit.
+    /// The blob directory's `change_count` when the cache was last found to be within its size limit.
     change_count: Option<u64>,
-    /// The scrub after which the object store was last checked for the cached blobs.
+    /// The blob directory's `scrub_count`, its number of complete verification passes, when local blobs were last
+    /// uploaded to the object store. They are checked again after each pass.
     scrub_count: u64,
 }
 
@@ -55,7 +56,8 @@ async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, done: &mut Done) 
     Ok(())
 }
 
-/// Replaces a missing or corrupt object with the local copy, unless that has been deleted.
+/// Replaces a blob that is missing or corrupt in the object store with this node's copy, unless that copy has been
+/// deleted.
 pub(super) async fn restore(dir: &Arc<BlobDir>, bucket: &Bucket, digest: Digest) -> Result<(), StoreError> {
     if dir.bytes(&digest)?.is_some() {
         bucket.put(dir, digest).await?;

@@ -12,19 +12,21 @@ use std::io;
 pub enum Owner {
     Cluster,
     Project(ProjectId),
-    /// The blobs that a job holds.
+    /// The blobs that a job references.
     Job(ProjectId, JobId),
-    /// The blobs that a job is certain to keep. A task's upload is not, because it is deleted if it turns out to be a
-    /// checkpoint.
+    /// The blobs that a job is certain to keep. This excludes what its tasks have uploaded, because such a blob is
+    /// deleted if it turns out to be a checkpoint.
     KeptBy(ProjectId, JobId),
     /// The blobs that a job's tasks may read: the job's own, including private ones, and the outputs of its
     /// dependencies' tasks.
     TasksOf(ProjectId, JobId),
-    /// The blobs of [`Owner::TasksOf`] that a client or the hub has provided, as opposed to an attempt.
+    /// The blobs of [`Owner::TasksOf`] that a client or the hub has provided, as opposed to those that an agent has
+    /// uploaded.
     GivenTo(ProjectId, JobId),
-    /// The private blobs of an open job's additions whose records have left the state.
+    /// The private blobs of tasks that were added to an open job, once their records have moved from the state to disk.
     PrivateTo(JobId),
-    /// The blobs that one agent has uploaded for a job whose tasks are compared. A pack serves several of its attempts.
+    /// The blobs that one agent has uploaded for a verified job. They are scoped by agent rather than by attempt,
+    /// because one blob can hold the small files of several attempts.
     UploadedBy(JobId, AgentId),
 }
 
@@ -78,7 +80,8 @@ impl Owner {
         }
     }
 
-    /// Returns the size of a blob if this owner has it, as far as this node knows. It is at most one lookup on disk.
+    /// Returns the size of a blob if this owner has it, as far as this node knows. This takes at most one lookup on
+    /// disk.
     ///
     /// # Errors
     /// If `jobs.redb` cannot be read.
@@ -95,7 +98,8 @@ impl Owner {
 
 /// A value that changes whenever the recorded blobs or this node's files may have changed.
 ///
-/// A walk over all blobs that left nothing to do need not be repeated at the same revision. Read it before the walk.
+/// A pass over all blobs that found nothing to do need not be repeated while this value stays the same. Read the value
+/// before the pass.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Revision {
     added_count: u64,
@@ -103,7 +107,8 @@ pub(super) struct Revision {
     /// Damage to `jobs.redb` hides records, and its repair brings them back.
     are_records_damaged: bool,
     file_change_count: u64,
-    /// A scrub counts as a change, so that files that another program has added or deleted are noticed too.
+    /// The number of complete verification passes over the files. Each counts as a change, so that files that another
+    /// program has added or deleted are noticed too.
     scrub_count: u64,
 }
 

@@ -70,10 +70,11 @@ impl BlobStore {
         Ok(transfer::open(self.dir()?, digest).await?)
     }
 
-    /// Reads a whole blob, which replaces a corrupt copy.
+    /// Verifies a blob by reading all of it. If this node's copy turns out to be corrupt, an intact one is fetched to
+    /// replace it.
     ///
     /// # Errors
-    /// [`BlobError::Missing`] if there is no intact one.
+    /// [`BlobError::Missing`] if no reachable node has an intact copy.
     pub async fn check_intact(&self, digest: Digest, bytes: u64) -> Result<(), BlobError> {
         // Checking a large object would mean downloading it, and stores keep checksums of their own.
         if self.bucket().is_some() && self.dir()?.bytes(&digest)?.is_none() {
@@ -101,7 +102,7 @@ impl BlobStore {
     }
 }
 
-/// What remains of a download.
+/// A download in progress: the blob, the range that has yet to be read, and the open file.
 struct Download {
     store: BlobStore,
     digest: Digest,

@@ -44,8 +44,8 @@ impl Bucket {
         self.root.clone().join("doomed").join(digest.hex())
     }
 
-    /// Checks a finished upload for a race with the collector. Returns how long to wait before uploading again, or
-    /// `None` if the blob is safe.
+    /// Checks whether garbage collection may be deleting a blob that has just been uploaded. Returns how long to wait
+    /// before uploading it again, or `None` if the blob is safe.
     pub(super) async fn reupload_delay(&self, digest: &Digest) -> Result<Option<Duration>, StoreError> {
         let Some(mark) = self.meta(&self.mark_key(digest)).await? else { return Ok(None) };
         let Some(blob) = self.meta(&self.key(digest)).await? else { return Ok(Some(Duration::ZERO)) };
@@ -107,7 +107,8 @@ impl Bucket {
         Ok(removed)
     }
 
-    /// Marks a blob and deletes it, unless it has been recorded or uploaded again. Returns whether it was deleted.
+    /// Deletes a blob from the object store, after writing a deletion mark that warns uploaders. Spares the blob if the
+    /// log has recorded it, or it has been uploaded again, since it was `listed`. Returns whether it was deleted.
     async fn remove(
         &self,
         digest: Digest,

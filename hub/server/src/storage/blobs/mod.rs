@@ -91,7 +91,7 @@ use tokio::time::Instant;
 /// Name of the blob directory within the data directory.
 pub const DIR: &str = "blobs";
 pub const BLOB_BYTES_MAX: u64 = 64 << 30;
-/// Why an agent's URL is rejected.
+/// The error message for an agent's signed URL whose lease has ended.
 pub const LEASE_ENDED: &str = "the URL's lease has ended";
 
 /// Why a blob could not be read, replicated or recorded.
@@ -123,7 +123,7 @@ impl BlobError {
     }
 }
 
-/// A blob that has enough copies to be recorded.
+/// A blob that is stored on a majority of the voters or in the object store, and can therefore be recorded in the log.
 pub struct Replicated {
     digest: Digest,
     bytes: u64,
@@ -146,7 +146,8 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// `dir` is `None` for exported logs. `bucket` is `None` if blobs are replicated across the nodes.
+    /// Creates the node's blob store. `dir` is `None` for exported logs. `bucket` is `None` if blobs are replicated
+    /// across the nodes.
     pub fn new(
         hub: Hub,
         identity: Arc<Identity>,
@@ -161,7 +162,7 @@ impl BlobStore {
         BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, unrecorded, relays: Arc::default() }
     }
 
-    /// Repairs, sweeps and monitors this node's blobs, until the future is dropped.
+    /// Fetches missing and corrupt blobs, deletes unrecorded ones and monitors the disk, until the future is dropped.
     pub async fn maintain(self, metrics: Arc<Metrics>) {
         let verified_for = watch::Sender::new(BTreeSet::new());
         futures::join!(
@@ -232,7 +233,8 @@ impl BlobStore {
         fetched
     }
 
-    /// Writes a small blob to the local directory, and returns its digest. It lasts only if it is then recorded.
+    /// Writes a small blob to the local directory, and returns its digest. The file is soon deleted again unless the
+    /// blob is recorded in the log with `record`.
     ///
     /// # Errors
     /// [`BlobError::Io`] or [`BlobError::NoStorage`].
@@ -280,7 +282,8 @@ impl BlobStore {
         Ok(Replicated { digest, bytes, voters, at: Instant::now() })
     }
 
-    /// Replicates a blob that has just been recorded again, if its first copies may no longer suffice.
+    /// Makes sure that a blob that has just been recorded in the log still has enough copies. Replicates it again if
+    /// the voters have changed, or if the first copies may have been deleted meanwhile.
     ///
     /// # Errors
     /// [`BlobError`].
@@ -298,7 +301,8 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Records a blob that the project already has, and that this node can read.
+    /// Records a new upload of a blob that the project already has, and that this node can read, so that the client
+    /// need not send its contents again.
     ///
     /// # Errors
     /// [`BlobError::Record`], with [`Rejection::NotFound`](forge_projections::Rejection::NotFound) if it has been
@@ -329,7 +333,8 @@ impl BlobStore {
         grant.query(&self.identity.sign(&grant.message(digest)))
     }
 
-    /// Returns the project that `query` once gave this agent access to, however long ago.
+    /// Returns the project that a signed URL's `query` names, if a node of this cluster has signed it for the agent
+    /// `to`. It does not matter whether the URL is still valid.
     pub fn project_granted(&self, query: &str, to: AgentId) -> Option<ProjectId> {
         let (grant, signature) = Grant::read(query)?;
         let key = self.hub.read(|world| Some(world.cluster.node(grant.node)?.public_key))?;

@@ -8,7 +8,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The number of intervals between two probes of a working store, with and without unfinished jobs. Stores charge by request.
+/// The number of `INTERVAL`s between two probes of a working object store, while there are unfinished jobs and while
+/// there are none. Probes are rare when idle, because stores charge for each request.
 const PROBE_INTERVALS_BUSY: u32 = 5;
 const PROBE_INTERVALS_IDLE: u32 = 30;
 
@@ -30,8 +31,13 @@ async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
         if disk != hub.blob_health().disk {
             match disk {
                 DiskState::Ample => info!("the disk has enough free space again"),
-                DiskState::Low => warn!("the disk is nearly full; see `forge blob list --by-job`"),
-                DiskState::Full => warn!("the disk has no room for files; see `forge blob list --by-job`"),
+                DiskState::Low => {
+                    warn!("the disk is nearly full; to find out what uses the space, see `forge blob list --by-job`")
+                }
+                DiskState::Full => warn!(
+                    "the disk has no room for files (blobs); to find out what uses the space, see `forge blob list \
+                     --by-job`"
+                ),
             }
             hub.update_blob_health(|health| health.disk = disk);
         }
@@ -39,7 +45,8 @@ async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
     }
 }
 
-/// Probes the object store regularly, and in every interval while it is suspect or failing.
+/// Probes the object store regularly, and reports its availability in the node's health. While the store is failing, it
+/// is probed in every `INTERVAL`.
 async fn watch_bucket(hub: &Hub, bucket: &Bucket) {
     // Start with a full count, so that the first probe is not delayed.
     let mut intervals_waited = PROBE_INTERVALS_IDLE;

@@ -1,4 +1,5 @@
-//! Verifies this node's files when a node has been removed, because that node may have the last intact copy of one.
+//! Verifies this node's files while another node is being removed. If one of them is corrupt, the leaving node may have
+//! the last intact copy, which has to be fetched before it stops.
 
 use super::BlobStore;
 use super::transfer::blocking;
@@ -26,7 +27,8 @@ pub(super) async fn run(store: &BlobStore, verified_for: &watch::Sender<BTreeSet
             continue;
         }
         if let Err(error) = verify(store).await {
-            warn!(%error, "failed to verify this node's files, which a removed node is waiting for; will retry");
+            warn!(%error, "failed to verify this node's files, which is needed before a removed node can leave; will \
+                retry");
             sleep(RETRY_DELAY).await;
             continue;
         }

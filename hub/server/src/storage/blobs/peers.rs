@@ -28,23 +28,24 @@ pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 const SEND_TIMEOUT: Duration = FRAME_TIMEOUT.saturating_mul(16);
 /// How often a concurrent transfer of the same blob is polled.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// While a quorum is incomplete, the voters that have the blob confirm it this often, so that they do not sweep it.
+/// While too few voters have a new blob, those that have it are asked to confirm it again this often, so that they do
+/// not delete it as unrecorded.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a voter's confirmation counts towards the quorum. It leaves time to record the blob before it could be
-/// swept.
+/// How long a voter's confirmation that it has a blob counts towards the quorum. This leaves time to record the blob in
+/// the log before the voter could delete it as unrecorded.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(4);
 const _: () = assert!(CONFIRMATION_AGE_MAX.as_secs() + COMMAND_TIMEOUT.as_secs() < SWEEP_GRACE.as_secs());
-/// The namespace in the blob directory for transfers from peers.
+/// The owner name under which the blob directory keeps partial transfers from other nodes, apart from clients' uploads.
 pub(super) const OWNER: &str = "peers";
 
-/// The opening frame of a link.
+/// The first message on a connection for transferring a blob between nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub(super) enum BlobRequest {
     /// Asks for a blob.
     Get { digest: Digest },
     /// Offers a blob.
     Put(Offer),
-    /// Offers a place in a relay's chain.
+    /// Invites the node to join a relay: a chain of nodes that pass a large blob on while it is still being uploaded.
     Relay { id: RelayId, announced: Digest },
 }
 
@@ -55,7 +56,8 @@ pub(super) struct Offer {
     bytes: u64,
     /// Whether the blob has been offered before, so that a node need not verify its copy again.
     is_repeat: bool,
-    /// The relay that should deliver the blob.
+    /// The relay (a chain of nodes that pass the blob on during its upload) through which the receiver should be
+    /// getting the blob already, if there is one.
     relay: Option<RelayId>,
 }
 
@@ -71,7 +73,8 @@ pub(super) enum BlobResponse {
     Send { from: u64 },
     /// Response to `Put`: try again later.
     Busy,
-    /// Response to `Put`: the node is waiting for the relay, and will respond again.
+    /// Response to `Put`: the blob is still arriving through a chain of other nodes (a relay), and the node will
+    /// respond again.
     Arriving,
 }
 
@@ -90,7 +93,7 @@ pub(super) async fn recv_frame(link: &mut Link) -> io::Result<Bytes> {
 
 pub(super) async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobResponse> {
     let frame = timeout(wait, link.recv()).await??.ok_or(io::ErrorKind::UnexpectedEof)?;
-    postcard::from_bytes(&frame).map_err(|_| invalid_data("invalid response"))
+    postcard::from_bytes(&frame).map_err(|_| invalid_data("invalid response from a peer during a blob transfer"))
 }
 
 /// Handles an inbound blob link.
@@ -101,7 +104,9 @@ pub async fn serve(store: BlobStore, mut link: Link) {
         if request == job_records::DUMP_REQUEST {
             return job_records::send_dump(&store.hub, link).await;
         }
-        match postcard::from_bytes(&request).map_err(|_| invalid_data("invalid request"))? {
+        match postcard::from_bytes(&request)
+            .map_err(|_| invalid_data("invalid request from a peer during a blob transfer"))?
+        {
             BlobRequest::Get { digest } => serve_get(&dir, &mut link, digest).await,
             BlobRequest::Put(offer) => serve_put(&store, &dir, &mut link, offer).await,
             BlobRequest::Relay { id, announced } => relay::serve(&store, &dir, &mut link, id, announced).await,
@@ -120,7 +125,7 @@ async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::R
     send_message(link, &BlobResponse::Has { bytes: file.bytes() }).await?;
     // The peer asks all nodes at once, and closes this link if another was faster.
     let BlobResponse::Send { from } = recv_response(link, FRAME_TIMEOUT).await? else {
-        return Err(invalid_data("invalid request"));
+        return Err(invalid_data("invalid request from a peer during a blob transfer"));
     };
     send(&file, link, from).await?;
     // Wait for the peer to close the link, which it does once it has received everything.
@@ -137,7 +142,8 @@ async fn send(file: &Arc<BlobFile>, link: &mut Link, mut offset: u64) -> io::Res
     Ok(())
 }
 
-/// Waits for any concurrent transfer of this blob to finish or to stall. After a stall, the blob is still busy.
+/// Waits until no other transfer of this blob from a peer is in progress, or until that transfer has stalled. After a
+/// stall, the blob is still locked by that transfer.
 pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
     let mut received = 0;
     let mut progressed_at = Instant::now();
@@ -197,7 +203,7 @@ async fn receive(
     transfer::receive(dir, OWNER, digest, from, frames).await.map(drop)
 }
 
-/// Offers a blob to a node, sends whatever that lacks, and waits for its confirmation.
+/// Offers a blob to a node, sends whatever the node lacks of it, and waits for the node's confirmation.
 async fn push(store: &BlobStore, to: NodeId, offer: Offer) -> io::Result<()> {
     if offer.is_repeat || offer.bytes < LARGE_BLOB_BYTES_MIN {
         return push_over(LinkKind::Blob, store, to, offer).await;
@@ -230,8 +236,8 @@ async fn push_over(kind: LinkKind, store: &BlobStore, to: NodeId, offer: Offer) 
     }
 }
 
-/// Pushes a blob to a voter, and repeats that to keep its confirmation fresh until `outcomes` is closed. Sends the time
-/// of each confirmation. After a failure, it sends `None` and stops.
+/// Pushes a blob to a voter, and repeats that to keep the voter's confirmation fresh until `outcomes` is closed.
+/// Reports the time of each confirmation on `outcomes`. After a failure, it reports `None` and stops.
 async fn keep_pushing(
     store: BlobStore,
     voter: NodeId,

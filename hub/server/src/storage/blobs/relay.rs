@@ -1,10 +1,12 @@
 //! Relays a large blob along a chain of nodes while it is still arriving, so that each node sends it at most once.
 //!
-//! A relay only delivers bytes early. The quorum is counted in `peers.rs`, which offers the blob to each node directly
-//! and sends it if the relay has not. Each relay has its own partial file, which is stored under the digest that it
-//! turns out to have, or else deleted. Wrong or slow bytes therefore cannot affect another upload.
+//! A relay only delivers bytes early; it does not decide whether enough nodes have the blob. That quorum is counted in
+//! `peers.rs`, which offers the blob to each node directly and sends it if the relay has not delivered it. Each relay
+//! writes to its own partial file, which is either stored under the digest of the bytes that actually arrived, or
+//! deleted. Wrong or slow bytes therefore cannot affect another upload.
 //!
-//! A relay's link carries the offer, its acceptance, the nodes that remain, the data, and an empty frame.
+//! The connection between two nodes of a relay carries, in this order: the sender's offer, the receiver's acceptance,
+//! the list of nodes that the relay has not reached yet, the data, and an empty frame that marks the end.
 
 use super::peers::{BlobRequest, BlobResponse, FRAME_BYTES, FRAME_TIMEOUT, recv_frame, recv_response, send_message};
 use super::{BlobDir, BlobStore, Partial, Prefix, UploadError, transfer};
@@ -21,9 +23,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// The size from which a blob is worth the handshakes of a relay and of [`LinkKind::LargeBlob`].
+/// Minimum size of a blob that is relayed from node to node, or sent over a [`LinkKind::LargeBlob`] link. For a smaller
+/// blob, the extra handshakes would cost more time than they save.
 pub const LARGE_BLOB_BYTES_MIN: u64 = 4 << 20;
-/// The namespace in the blob directory for relays.
+/// The namespace in the blob directory that holds the partial files of the relays that this node is receiving.
 pub const RELAY_OWNER: &str = "relay";
 /// Maximum number of concurrent relays that start at one node. Further blobs are pushed directly.
 const OUTBOUND_MAX: usize = 32;
@@ -31,11 +34,14 @@ const OUTBOUND_MAX: usize = 32;
 const INBOUND_MAX: usize = 64;
 /// How long the relay of a complete blob may stall before it is cut off.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
-/// A relay may also stall for its age divided by this, because cutting it off discards what it has delivered.
+/// Gives a long-running relay a longer stall timeout: its age divided by this value, if that is more than
+/// `STALL_TIMEOUT_MIN`. Cutting off a relay discards all that it has delivered, so an old relay is worth a longer wait.
 const STALL_AGE_DIVISOR: u32 = 10;
-/// How often a node that waits for a relay checks for a stall, and reports to the origin.
+/// How often a node that waits for a relay checks whether it has stalled, and tells the node that started the relay
+/// that the blob is still arriving.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a relay's outcome is kept for the origin's direct offer, which may arrive after it.
+/// How long a node remembers the outcome of a relay that it has received. The node that started the relay also offers
+/// the blob directly, and that offer may arrive after the relay has ended.
 const OUTCOME_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A random value that names a relay, and its partial file on each node.
@@ -47,7 +53,8 @@ struct Outbound {
     id: RelayId,
     /// The upload that is being relayed, until it is complete.
     upload: Option<Partial>,
-    /// The sender of [`Hop::stored`]. It is closed once the hop has ended.
+    /// Tells the task that sends the relay, through [`Hop::stored`], which digest the blob has been stored under. The
+    /// channel is closed once that task has ended.
     stored: watch::Sender<Option<Digest>>,
 }
 
@@ -56,9 +63,10 @@ struct Inbound {
     /// When the data began to arrive. `None` before that, and after the end.
     receiving_since: Option<Instant>,
     progressed_at: Instant,
-    /// The blob that the origin has verified, and is waiting for this node to confirm.
+    /// The digest of the blob that the relay should deliver. The node that started the relay has verified this digest,
+    /// and is waiting for this node to confirm that it has a copy.
     awaited: Option<Digest>,
-    /// The blob that the relay has delivered, hashed and synced.
+    /// The digest of the blob that the relay has delivered, once this node has hashed it and synced it to disk.
     stored: Option<Digest>,
     cut: CancellationToken,
     ended: CancellationToken,
@@ -102,7 +110,8 @@ impl Relays {
         self.inbound().values().filter(|relay| relay.receiving_since.is_some()).count() >= INBOUND_MAX
     }
 
-    /// If a relay is delivering this blob from a verified copy, returns a token that is cancelled when it ends.
+    /// If a relay is delivering this blob, and the relay's first node has verified the digest, returns a token that is
+    /// cancelled when the relay ends.
     pub(super) fn arrival(&self, digest: Digest) -> Option<CancellationToken> {
         let inbound = self.inbound();
         let relay = inbound.values().find(|relay| relay.receiving_since.is_some() && relay.awaited == Some(digest))?;
@@ -163,7 +172,8 @@ impl BlobStore {
     }
 }
 
-/// Returns the relay that carries a local blob. Starts one for a large blob that has none, or whose relay has failed.
+/// Returns the relay that is sending a local blob to the other nodes. If there is none, or it has failed, and the blob
+/// is large, starts a new relay.
 pub(super) fn find_or_start(store: &BlobStore, digest: Digest, bytes: u64) -> Option<RelayId> {
     let mut outbound = store.relays.outbound();
     if let Some(relay) = outbound.iter().find(|relay| *relay.stored.borrow() == Some(digest)) {
@@ -172,7 +182,8 @@ pub(super) fn find_or_start(store: &BlobStore, digest: Digest, bytes: u64) -> Op
     if bytes < LARGE_BLOB_BYTES_MIN { None } else { start(store, &mut outbound, digest, None) }
 }
 
-/// Starts relaying `upload`, or without one, the local blob `digest`.
+/// Starts relaying `upload` or, if that is `None`, the complete local blob `digest`. Returns `None` if there is no
+/// other voter, the cluster uses an object store, or too many relays are running.
 fn start(store: &BlobStore, outbound: &mut Vec<Outbound>, digest: Digest, upload: Option<Partial>) -> Option<RelayId> {
     let hub = &store.hub;
     let dir = store.dir().ok()?;
@@ -189,7 +200,8 @@ fn start(store: &BlobStore, outbound: &mut Vec<Outbound>, digest: Digest, upload
     Some(id)
 }
 
-/// Sends a relay to the next node. It reads from the local file, so a slow node never holds up those before it.
+/// One step of a relay: sends the blob from this node to the next node in the chain. It reads from the local file, so a
+/// slow node never holds up the nodes before it in the chain.
 struct Hop {
     store: BlobStore,
     id: RelayId,
@@ -199,7 +211,8 @@ struct Hop {
     nodes: Vec<NodeId>,
     /// The partial file, unless the blob was complete from the start.
     prefix: Option<Prefix>,
-    /// The blob's digest, once this node has stored it. Closed without one if the upload has failed.
+    /// Receives the blob's digest once this node has stored the blob. If the upload fails, the channel closes without a
+    /// digest.
     stored: watch::Receiver<Option<Digest>>,
 }
 
@@ -219,7 +232,8 @@ impl Hop {
         let digest = self.stored.borrow().ok_or(io::ErrorKind::UnexpectedEof)?;
         let dir = self.store.dir().map_err(io::Error::other)?;
         let file = transfer::open(dir, digest).await?;
-        // The peer would keep what it has been sent, although only the blob's size counts against the quota.
+        // The peer has been sent more bytes than the final blob has. Fail the relay, or the peer would keep those
+        // bytes, although only the blob's size counts against the quota.
         if offset > file.bytes() {
             return Err(io::Error::other("the upload was replaced by a shorter one"));
         }
@@ -233,7 +247,8 @@ impl Hop {
         timeout(FRAME_TIMEOUT, link.recv()).await?.map(drop)
     }
 
-    /// Returns the first node to accept the relay, which is thus alive and near.
+    /// Offers the relay to all remaining nodes, and returns the first that accepts. Answering first shows that the node
+    /// is alive and has a low latency.
     async fn connect(&self) -> Option<(NodeId, Link)> {
         let mut offers = FuturesUnordered::new();
         for node in &self.nodes {
@@ -267,7 +282,8 @@ impl Hop {
             while offset < length {
                 let reader = prefix.clone();
                 let end = length.min(offset + FRAME_BYTES);
-                // A read fails if the file has just been renamed or deleted. `stored` is about to tell which.
+                // A read fails if the file has just been renamed (the upload is complete) or deleted (it was
+                // abandoned). The `stored` channel is about to tell which.
                 let Ok(frame) = transfer::blocking(move || reader.read(offset..end)).await else { break };
                 timeout(FRAME_TIMEOUT, link.send(frame)).await??;
                 offset = end;
@@ -328,7 +344,7 @@ pub(super) fn delete_leftovers(dir: &BlobDir) {
         if owner == RELAY_OWNER
             && let Err(error) = dir.discard_upload(&owner, &name)
         {
-            tracing::warn!(%error, "failed to delete an interrupted relay");
+            tracing::warn!(%error, "failed to delete the partial file of an interrupted blob transfer");
         }
     }
 }

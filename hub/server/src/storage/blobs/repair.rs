@@ -1,8 +1,9 @@
-//! Keeps a copy of every blob on this node, and its [`BlobHealth`] up to date.
+//! Makes sure that this node has a copy of every blob, and keeps the node's [`BlobHealth`] up to date.
 //!
-//! Each pass compares the disk with the log and fetches the difference. One starts as soon as the node has started, the
-//! voters have changed, or a read or a write has failed, and otherwise every few seconds. A healthy node skips the
-//! comparison while the [`Revision`] stays the same.
+//! Each repair pass compares the files on disk with the blobs that the log records, and fetches the missing ones. A
+//! pass starts as soon as the node has started, the voters have changed, or a read or a write has failed, and otherwise
+//! every few seconds. A healthy node skips the comparison while the [`Revision`] stays the same, which means that
+//! neither the records nor the files have changed.
 
 use super::catalog::Revision;
 use super::transfer::blocking;
@@ -20,16 +21,19 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info};
 
-/// The shortest pause between two routine passes, and between two passes of a node that is not healthy.
+/// The shortest pause between two repair passes of a healthy node. `RETRY_PAUSE` is the shortest pause for a node that
+/// is not healthy.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A pause lasts at least this many times as long as the comparison before it, which bounds the load on a large store.
+/// The pause between two repair passes lasts at least this many times as long as the last comparison of the disk with
+/// the log took. This bounds the load on a node with many blobs.
 const PAUSE_FACTOR: u32 = 20;
-/// How often a pause checks for a reason to end early.
+/// How often the repair task checks, while it pauses between passes, whether the next pass should start early.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent fetches.
 const FETCHES_MAX: usize = 8;
-/// Maximum number of missing blobs that one pass fetches, and of lost ones that it asks for again.
+/// Maximum number of missing blobs that one repair pass fetches. `LOST_MAX` is the maximum number of lost blobs, which
+/// no node had when last asked, that one pass asks for again.
 const MISSING_MAX: usize = 100_000;
 const LOST_MAX: usize = 256;
 
@@ -47,8 +51,8 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::R
             continue;
         }
 
-        // Note which node removals the files have been verified for before the pass starts. A verification that ends
-        // during the pass may quarantine files that the pass has already counted as present.
+        // Before the pass starts, note the removed nodes for which this node has verified its own files. A verification
+        // that ends during the pass may quarantine files that the pass has already counted as present.
         let verified_for = verified.borrow().clone();
         let health = BlobHealth { voters: voters.clone(), verified_for: verified_for.clone(), ..BlobHealth::default() };
         let outcome = repair.pass(health).await;
@@ -79,10 +83,11 @@ fn report(hub: &Hub, failure: Option<String>) {
 struct Repair<'a> {
     store: &'a BlobStore,
     dir: &'a Arc<BlobDir>,
-    /// Where the next pass resumes in the list of lost blobs. They are requested again, in case another node has a new
-    /// upload.
+    /// Where the next pass resumes in the list of lost blobs, which no node had when last asked. They are requested
+    /// again, in case one has been uploaded to another node since.
     lost_cursor: Option<Digest>,
-    /// The revision before the last comparison.
+    /// The `Revision` just before the last comparison of the disk with the log. While it stays the same, a healthy node
+    /// skips the comparison.
     compared: Option<Revision>,
 }
 
@@ -206,7 +211,8 @@ impl Repair<'_> {
     }
 }
 
-/// Counts the blobs into `health`, and returns up to [`MISSING_MAX`] of those that are missing.
+/// Compares the disk with the recorded blobs. Stores the numbers of recorded and missing blobs in `health`, and returns
+/// the digests and sizes of up to [`MISSING_MAX`] missing blobs.
 fn compare(
     store: &BlobStore,
     dir: &BlobDir,

@@ -1,8 +1,8 @@
 //! Reserves quota for a blob before its bytes are written, and holds it until the blob is recorded.
 //!
-//! Invariant: the blobs that a node is writing for a project, and the project's interrupted uploads on that node, fit
-//! into the room that its recorded blobs leave. Nodes do not know each other's reservations, so the leader checks
-//! the limits again when it records the blob.
+//! Invariant: the blobs that a node is writing for a project, and the project's interrupted uploads on that node,
+//! together fit into the part of the project's quota that its recorded blobs do not use. Nodes do not know each other's
+//! reservations, so the leader checks the limits again when it records the blob.
 
 use super::unrecorded::{Account, Denied, Partial, Unrecorded};
 use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Part, Parts, transfer};
@@ -13,7 +13,8 @@ use std::sync::{MutexGuard, PoisonError};
 /// Who writes a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Writer {
-    /// The hub itself: for a job that it plans or reduces, or else for a submission.
+    /// The hub itself, while it plans the given job or computes its result. `None` means that the blob is for a
+    /// submission that is not a job yet.
     Hub(Option<JobId>),
     /// An upload, which may be resumed if it is interrupted. An agent's upload also counts against its attempt's limit.
     Upload(Partial),
@@ -23,8 +24,8 @@ pub enum Writer {
 #[derive(Debug, thiserror::Error)]
 pub enum LimitError {
     #[error(
-        "a blob of at least {bytes} bytes would exceed the blob quota of project {project}, which allows it {} bytes \
-         and has room for {} more blobs",
+        "a blob of at least {bytes} bytes would exceed the blob quota of project {project}, which has room for {} more \
+         bytes and {} more blobs",
         room.bytes, room.blobs
     )]
     Quota { project: ProjectId, bytes: u64, room: UploadLimit },
@@ -39,7 +40,8 @@ pub enum LimitError {
     LeaseEnded,
 }
 
-/// The right to write a number of bytes, released on drop. Drop it only after the writing has stopped.
+/// Quota that is reserved for writing one blob. Dropping it releases the quota, so drop it only after the writing has
+/// stopped.
 pub struct Reservation {
     store: BlobStore,
     project: ProjectId,
@@ -50,7 +52,7 @@ pub struct Reservation {
     reserved_bytes: Option<u64>,
 }
 
-/// Returns what a node that has just started has on its disk: the uploads that were interrupted before.
+/// Finds the interrupted uploads that are on this node's disk when the node starts, so that they count against quotas.
 pub(super) fn left_on_disk(dir: &BlobDir) -> Unrecorded {
     let mut unrecorded = Unrecorded::default();
     for (owner, digest, bytes) in dir.partial_uploads() {
@@ -86,10 +88,11 @@ impl BlobStore {
         self.unrecorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the contents of the parts that have been written, one after another, and deletes them.
+    /// Returns the concatenated contents of the given parts of an upload, and deletes their files. Skips parts that do
+    /// not exist or are still being written.
     ///
     /// # Errors
-    /// If one cannot be opened.
+    /// Fails if a part's file cannot be opened.
     pub fn take_parts(&self, parts: impl Iterator<Item = Partial>) -> Result<Parts, BlobError> {
         let dir = self.dir()?;
         let parts = Vec::from_iter(parts.filter(|part| !dir.is_busy(&part.owner(), &part.digest)));
@@ -99,8 +102,8 @@ impl BlobStore {
         Ok(transfer::concatenate(files))
     }
 
-    /// Turns the parts that were written in place into the upload `whole`, or deletes them if any is incomplete.
-    /// Returns whether they were joined.
+    /// Joins the separately uploaded parts of a blob into the single upload `whole`, or deletes them if any part is
+    /// incomplete. Returns whether they were joined.
     ///
     /// # Errors
     /// Fails on I/O errors.
@@ -132,7 +135,8 @@ impl BlobStore {
 }
 
 impl Reservation {
-    /// Extends the reservation to a blob of `bytes`, deleting interrupted uploads that are in the way.
+    /// Extends the reservation to cover a blob of `bytes`. Deletes interrupted uploads if their share of the quota is
+    /// needed.
     ///
     /// # Errors
     /// [`LimitError`], in which case the bytes must not be written.
@@ -143,7 +147,8 @@ impl Reservation {
         let mut unrecorded = self.store.unrecorded();
         let (attempt_free_bytes, project_free_bytes) = self.reserve_quota(&mut unrecorded, bytes)?;
 
-        // Interrupted uploads may keep only the room that is left: first the attempt's, and then the project's.
+        // Interrupted uploads may use only the quota that is still free. Delete those that exceed the attempt's free
+        // quota, and then those that exceed the project's.
         let mut evicted = Vec::new();
         if let (Writer::Upload(own), Some(free_bytes)) = (self.writer, attempt_free_bytes) {
             evicted = unrecorded.evict(self.project, free_bytes, |upload| upload.uploader == own.uploader);

@@ -1,8 +1,9 @@
 //! Frees the space of blobs that the log no longer references, on this node's disk and in the object store.
 //!
-//! Both sweeps compare what is stored with the state instead of following events, so it does not matter whether a node
-//! was down during a deletion or learnt of it from a snapshot. A sweep that found nothing is repeated only after a
-//! change or a scrub.
+//! There is one sweep for the disk and one for the object store. Both compare what is stored with the state instead of
+//! following events, so it does not matter whether a node was down during a deletion or learnt of it from a snapshot. A
+//! sweep that found nothing to delete is repeated only after something has changed, or after a scrub (the periodic
+//! check of all stored data).
 
 use super::catalog::Revision;
 use super::{BlobDir, BlobStore, Bucket, SWEEP_GRACE};
@@ -22,7 +23,8 @@ use tracing::{debug, warn};
 
 /// The shortest pause between two sweeps.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
-/// A pause lasts at least this many times as long as the listing before it, which bounds the load on a large store.
+/// The pause between two sweeps lasts at least this many times as long as the last listing of the stored files took.
+/// This bounds the load when there are many blobs.
 const PAUSE_FACTOR: u32 = 10;
 
 /// Sweeps the disk and any object store periodically, until the future is dropped.
@@ -52,8 +54,8 @@ fn confirm(hub: &Hub, mut candidates: BTreeSet<Digest>) -> io::Result<BTreeSet<D
 ///
 /// A read barrier is not enough, because a stalled leader commits a record long after its sender has given up.
 async fn catch_up(hub: &Hub) -> bool {
-    // A rejection for a full disk also counts as flushed, because the leader has then rejected the earlier commands
-    // too.
+    // If the leader rejects the flush because its disk is full, it has rejected the earlier commands too, so none of
+    // them can still be committed.
     let flushed = hub.command(Command::Flush).await;
     matches!(flushed, Ok(_) | Err(CommandError::NotAccepting(NotAccepting::StorageDegraded)))
         && hub.barrier().await.is_ok()
@@ -62,7 +64,7 @@ async fn catch_up(hub: &Hub) -> bool {
 /// Deletes unrecorded files and abandoned uploads from this node's disk periodically.
 async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     let hub = &store.hub;
-    // The revision before the last sweep, if that left nothing to do.
+    // The revision before the last sweep, or `None` if that sweep found something to delete.
     let mut swept = None;
     let mut pause = PAUSE_MIN;
     loop {
@@ -80,8 +82,8 @@ async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     }
 }
 
-/// Deletes abandoned uploads and, if it `should_list` them, unrecorded files. Returns how long the listing took, and
-/// whether it found none.
+/// Deletes abandoned uploads. If `should_list` is set, also lists the blob files and deletes those that have no record.
+/// Returns how long the listing took, and `true` if it found no file without a record.
 async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>, should_list: bool) -> io::Result<(Duration, bool)> {
     let started = Instant::now();
     let shared_dir = dir.clone();
@@ -111,7 +113,8 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>, should_list: bool) -> io::R
 /// after an election or a scrub, to find uploads that were never recorded.
 async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     let hub = &store.hub;
-    // The counts of removals, terms and scrubs before the last sweep, if that left nothing to do.
+    // The number of removed blobs, the Raft term and the number of scrubs before the last sweep, or `None` if that
+    // sweep found something to delete.
     let mut swept = None;
     let mut pause = PAUSE_MIN;
     loop {
@@ -132,7 +135,8 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     }
 }
 
-/// Deletes unrecorded objects. Returns how long it took to list them, and whether there were none.
+/// Deletes the objects that have no blob record from the object store. Returns how long the listing took, and `true` if
+/// it found no such object.
 async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), super::StoreError> {
     let started = Instant::now();
     let mut unrecorded = bucket.list_unrecorded(|digest| is_known(hub, digest)).await?;

@@ -68,7 +68,8 @@ pub async fn receive(
     write(dir, owner, digest, from, parts, |upload| upload.finish()).await
 }
 
-/// Like [`receive`], for a part of a blob, which stays a partial upload.
+/// Like [`receive`], but for one part of a blob that is uploaded in several parts. The data remains a partial upload,
+/// and is not stored as a blob yet.
 ///
 /// # Errors
 /// Any error from `parts` or [`BlobDir::upload`].

@@ -1,5 +1,5 @@
-//! Accounts for the bytes on this node's disk that the log does not know yet: blobs being written, and interrupted
-//! uploads. Pure.
+//! Accounts for the bytes on this node's disk that the log has no record of yet: blobs being written, and interrupted
+//! uploads. This module does no I/O.
 
 use super::dir::Part;
 use forge_event::{AgentId, Digest, LeaseId, ProjectId, UserId};
@@ -7,16 +7,18 @@ use forge_projections::adapter::UploadLimit;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Maximum number of interrupted uploads that are kept for one project. A part counts as one until it is joined.
+/// Maximum number of interrupted uploads that are kept for one project. Each part of a multipart upload counts
+/// separately until the parts are joined.
 const INTERRUPTED_MAX: usize = 1024;
 
-/// Names an upload that is not a blob yet.
+/// Identifies an upload that is in progress or was interrupted, and so has not been stored as a blob yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Partial {
     pub project: ProjectId,
     /// The uploading user. Each has their own uploads, so that nobody can block or spoil those of a colleague.
     pub user: Option<UserId>,
-    /// The uploading agent and its lease. Each attempt has its own uploads, so that agents cannot detect each other.
+    /// The uploading agent and its lease. Each attempt has its own uploads, so that an agent cannot find out that
+    /// another agent is uploading the same blob.
     pub uploader: Option<(AgentId, LeaseId)>,
     /// The blob's digest, or a random value if it is not known yet.
     pub digest: Digest,
@@ -82,10 +84,11 @@ impl Unrecorded {
         self.write_count
     }
 
-    /// Sets a write's reservation, if it fits into `room` along with the others. Returns the bytes that remain free.
+    /// Sets the reservation of the write numbered `write` to `wanted`, if that fits into the remaining quota `room`
+    /// together with the account's other writes. Returns the bytes that remain free.
     ///
     /// # Errors
-    /// Whether the write is too large by itself, or only together with the others.
+    /// `Denied`, which says whether the write is too large by itself, or only together with the other writes.
     pub fn reserve_quota(
         &mut self,
         account: Account,
@@ -111,7 +114,8 @@ impl Unrecorded {
         self.active.remove(&(account, write));
     }
 
-    /// Sets the size of an interrupted upload. With 0 it is forgotten, because it has been resumed or completed.
+    /// Records the size of an interrupted upload. A size of 0 removes the upload from the list, because it has been
+    /// resumed, completed or deleted.
     pub fn set_interrupted(&mut self, upload: Partial, bytes: u64) {
         let uploads = self.interrupted.entry(upload.project).or_default();
         uploads.retain(|(known, _)| *known != upload);
@@ -125,8 +129,11 @@ impl Unrecorded {
         self.interrupted.values().flatten().map(|(upload, _)| *upload)
     }
 
-    /// Forgets the oldest of a project's interrupted uploads that are `selected` until the rest of those fit into
-    /// `bytes_max`, and returns them for deletion. If there are too many uploads, whoever has the most loses some.
+    /// Chooses interrupted uploads of a project to delete, removes them from the list, and returns them.
+    ///
+    /// While the project has more than `INTERRUPTED_MAX` of them, the user or agent with the most loses its oldest.
+    /// Then the oldest uploads that match `selected` are removed, until the remaining matching uploads total at most
+    /// `bytes_max`.
     pub fn evict(&mut self, project: ProjectId, bytes_max: u64, selected: impl Fn(&Partial) -> bool) -> Vec<Partial> {
         let Some(uploads) = self.interrupted.get_mut(&project) else { return Vec::new() };
         let mut evicted = Vec::new();
@@ -147,7 +154,7 @@ impl Unrecorded {
     }
 }
 
-/// Returns the position of the oldest upload of the user or agent that has the most.
+/// Finds the user or agent with the most interrupted uploads, and returns the position of its oldest upload.
 fn oldest_of_busiest_sender(uploads: &VecDeque<(Partial, u64)>) -> Option<usize> {
     // Each sender's number of uploads and the index of its oldest. `Reverse` makes the older upload win a tie.
     let mut senders = BTreeMap::new();

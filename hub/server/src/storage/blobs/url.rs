@@ -41,7 +41,8 @@ impl Operation {
 /// Whom a URL was issued to, which determines when it stops working.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holder {
-    /// A client. The URL is valid until `expires`, in log time, and only while the API key is valid.
+    /// A client. The URL is valid until `expires`, as measured by the timestamps in the log, and only while the API key
+    /// is valid.
     Client { key: KeyId, expires: Timestamp },
     /// An agent. The URL is valid while the agent holds the lease.
     Agent { agent: AgentId, lease: LeaseId },
@@ -61,7 +62,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Returns the main HTTP method.
+    /// Returns the HTTP method that the URL is signed for: `GET` for a download, and `PUT` for the other operations.
     pub fn method(&self) -> &'static str {
         if self.operation == Operation::Get { "GET" } else { "PUT" }
     }

@@ -1,6 +1,8 @@
-//! Blob access for adapters. All methods block, so call them from the blocking thread pool.
+//! Blob access for adapters, the code that plans jobs and computes their results. All methods block, so call them from
+//! the blocking thread pool.
 //!
-//! A transient storage error [interrupts](Meter::interrupt) the work, so that it never fails the job.
+//! A transient storage error [interrupts](Meter::interrupt) the adapter's work, whose outcome is then discarded, so
+//! that such an error never fails the job.
 
 use super::Owner;
 use super::dir::BlobFile;
@@ -21,7 +23,7 @@ use tokio::runtime::Handle;
 
 /// Maximum number of blobs that a view keeps open.
 const OPEN_MAX: usize = 8;
-/// Maximum number of blobs that a view records at a time.
+/// Maximum number of blobs that one `View` records in the log concurrently.
 const RECORDING_MAX: usize = 16;
 
 /// A blocking view of one project's blobs that implements [`Blobs`].
@@ -57,8 +59,9 @@ const LARGE_BYTES_MIN: u64 = 64 << 20;
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 
 impl<'h> View<'h> {
-    /// Creates a view. `job` holds any blobs that the adapter writes. They are released when it finishes, unless its
-    /// result references them. With `None`, used for validation, written blobs are only hashed.
+    /// Creates a view of a project's blobs. Any blobs that the adapter writes are kept for `job`, and are released when
+    /// the job finishes, unless its result references them. If `job` is `None`, as during validation, written blobs are
+    /// only hashed and not stored.
     pub fn new(
         store: &'h BlobStore,
         runtime: Handle,
@@ -79,10 +82,10 @@ impl<'h> View<'h> {
         bytes.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")))
     }
 
-    /// Looks for a copy of a blob that this node has found to be lost.
+    /// If this node has marked a blob as lost, because no copy could be found, tries again to fetch it.
     ///
     /// # Errors
-    /// `blob_lost` if there still is none.
+    /// `blob_lost` if there is still no copy.
     pub fn check_not_lost(&self, digest: &Digest) -> Result<(), Fault> {
         if self.store.dir().is_ok_and(|dir| dir.is_lost(digest)) {
             self.fetch(digest)?;
@@ -90,7 +93,7 @@ impl<'h> View<'h> {
         Ok(())
     }
 
-    /// Returns whether the state records a public blob for the project, and this node has its file.
+    /// Returns whether the project has this blob, the blob is not private to one user, and this node has its file.
     pub fn has_local_copy(&self, digest: &Digest) -> bool {
         self.store
             .hub
@@ -105,7 +108,8 @@ impl<'h> View<'h> {
     pub fn store_unrecorded(&self, contents: Vec<u8>) -> Result<(Replicated, Reservation), Fault> {
         let mut reservation = self.store.reserve(self.project, Writer::Hub(self.job));
         let (digest, bytes) = self.write(self.project, &mut reservation, &mut std::iter::once(Ok(contents)))?;
-        // Nobody may be waiting by the time that a slow store answers, and the work's permit is needed for others.
+        // Stop waiting for a slow store if the work is cancelled. Nobody needs the answer then, and other work is
+        // waiting for this work's permit to run.
         let replication = self.meter.stop().run_until_cancelled(self.store.replicate(digest, bytes));
         let replicated = self.wait_for(async { replication.await.unwrap_or(Err(BlobError::NoMajority)) });
         Ok((replicated.map_err(|error| unwritable(&error))?, reservation))
@@ -149,13 +153,15 @@ impl<'h> View<'h> {
         error
     }
 
-    /// Returns whether the work is for a job that waits for its project's quota. A running built-in job does not.
+    /// Returns whether the view's job may wait for its project's blob quota to free up, instead of failing. A job with
+    /// tasks may, and so may a job that is already waiting for quota. A running job of a built-in kind may not.
     fn may_wait_for_quota(&self) -> bool {
         let Some(id) = self.job else { return false };
         self.store.hub.read(|world| world.jobs.get(id).is_some_and(|job| job.has_tasks() || job.blob_quota.is_awaited))
     }
 
-    /// Returns the fault for a blob that has no room. Interrupts the work if only other blobs are in the way.
+    /// Returns the error for a blob that exceeds a quota. If the blob could fit once other blobs or uploads are gone,
+    /// and the job may wait, also interrupts the work, so that the job does not fail.
     fn over_limit(&self, error: &LimitError) -> Fault {
         let can_wait = match *error {
             LimitError::Quota { project, bytes, .. } => {
@@ -211,8 +217,8 @@ impl<'h> View<'h> {
             }
         };
 
-        // A repeated effect rewrites a blob that the project already has, which needs no quota. Hash the rest to see if
-        // this is such a blob, but stop once it is larger than all of the project's blobs together.
+        // Work that is repeated writes a blob that the project already has, which needs no quota. Hash the rest to see
+        // if this is such a blob, but stop once it is larger than all of the project's blobs together.
         let mut hasher = blob.discard();
         hasher.update(&part);
         let used_bytes = self.store.hub.read(|world| world.tenants.blobs().usage(project).bytes);
@@ -227,8 +233,9 @@ impl<'h> View<'h> {
         Err(self.over_limit(&error))
     }
 
-    /// Stores the concatenation of `parts` as if `key` had uploaded it implicitly under `name`, and returns its digest.
-    /// Without a name, the blob is [private](BlobRecorded::is_private).
+    /// Stores the concatenation of `parts` as a blob called `name`, and returns its digest. The blob is recorded as if
+    /// the API key `key` had uploaded it only in order to submit a job, so it belongs to the jobs that use it. Without
+    /// a name, the blob is [private](BlobRecorded::is_private).
     ///
     /// # Errors
     /// As for [`Blobs::put`].
@@ -348,7 +355,8 @@ impl Blobs for View<'_> {
             if is_dependency {
                 return store.commit(None, blob).await.map(drop);
             }
-            // Any other source may be deleted before the commit, so its copies have to be confirmed like a new blob's.
+            // A source job that is not a dependency may be deleted before the commit, so the copies of its blob have to
+            // be confirmed like those of a new blob.
             store.fetch(blob.digest).await?;
             store.record(None, blob).await.map(drop)
         });

@@ -19,10 +19,11 @@ use tokio::time::Instant;
 
 /// Minimum time between scans of the state.
 const AGE_MIN: Duration = Duration::from_secs(1);
-/// Scanning uses at most about 1/N of one CPU, however often metrics are scraped.
+/// The result of a scan of the state is cached for at least this many times as long as the scan took. Scanning
+/// therefore uses at most about 2% of one CPU, however often metrics are scraped.
 const PAUSE_FACTOR: u32 = 50;
 
-/// The most recent scan and its expiry time.
+/// Caches the cluster-wide gauges from the most recent scan of the state, with the time at which they expire.
 #[derive(Debug, Default)]
 pub struct ClusterReadings(Arc<Mutex<Option<(Instant, Readings)>>>);
 
@@ -42,7 +43,7 @@ impl ClusterReadings {
             let began = Instant::now();
             let mut counts = Counts::of(&world, &kinds);
             if let Err(error) = counts.add_retired(&world, &retired) {
-                tracing::error!(%error, "failed to count retired jobs");
+                tracing::error!(%error, "failed to count the finished jobs on disk; job metrics are incomplete");
             }
             let readings = counts.readings();
             let cache_lifetime = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
@@ -77,7 +78,8 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// Scans the agents, and the jobs that have not retired.
+    /// Scans the state to count the agents, the pools, and the jobs that are still in memory. `add_retired` adds the
+    /// finished jobs that have moved to disk.
     pub fn of(world: &World, kinds: &[&'static str]) -> Counts {
         let mut counts = Counts {
             open_checks: world.verification.spot_checks().count(),
@@ -126,7 +128,8 @@ impl Counts {
         self.jobs.extend(jobs.into_iter().map(|((kind, state), count)| ((kind.to_string(), state), count)));
     }
 
-    /// Adds the jobs that have retired from `world`, from stored totals.
+    /// Adds the retired jobs, which have finished and moved from memory to disk, using the totals that are stored with
+    /// them.
     fn add_retired(&mut self, world: &World, retired: &RetiredJobs) -> std::io::Result<()> {
         for (class, totals) in retired.scan(|reader| reader.totals(world, reader.classes(None)?, 0..u64::MAX))? {
             *self.jobs.entry((class.kind, class.state)).or_default() += totals.count;
@@ -153,7 +156,7 @@ impl Counts {
         }
     }
 
-    /// Counts the pools by state, and the machines of those that still report them.
+    /// Counts the machine pools by state, and the machines of the pools that still poll the hub.
     fn add_pools(&mut self, world: &World) {
         self.pools = PoolState::ALL.map(|state| (state, 0)).into();
         let pools = world.agents.pools();
@@ -208,12 +211,12 @@ impl Counts {
             ("forge_jobs_retired", "Number of finished jobs that have moved from memory to disk", self.retired_jobs),
             (
                 "forge_agents_slow",
-                "Number of connected agents at least twice as slow as others in their class",
+                "Number of connected agents at least twice as slow as others in their CPU class",
                 self.slow_agents,
             ),
             (
                 "forge_blob_bytes",
-                "Total size of all blobs. One that several projects have counts for each",
+                "Total size of all blobs. A blob that several projects have is counted once per project",
                 self.blob_bytes,
             ),
             ("forge_spot_checks_open", "Number of pending spot checks", self.open_checks),
@@ -223,17 +226,21 @@ impl Counts {
                 self.checks_percent,
             ),
             ("forge_payouts_open", "Number of payout requests awaiting a decision", self.open_payouts),
-            ("forge_accumulators", "Number of accumulators held for active jobs", accumulator_count),
+            (
+                "forge_accumulators",
+                "Number of accumulators (running totals of results) of active jobs",
+                accumulator_count,
+            ),
             ("forge_accumulator_bytes", "Memory used by accumulators on this node", used_bytes),
             ("forge_accumulator_charged_bytes", "Memory reserved for accumulators by all projects", charged_bytes),
             (
                 "forge_accumulator_project_charged_bytes_max",
-                "Largest reservation by a single project",
+                "Most memory that any one project has reserved for its jobs' running totals (accumulators)",
                 charged_bytes_max,
             ),
             (
                 "forge_accumulator_project_budget_bytes",
-                "Default per-project limit on reserved memory",
+                "Default limit on the memory that a project may reserve for running totals (accumulators)",
                 ACCUMULATOR_BYTES_MAX,
             ),
         ];

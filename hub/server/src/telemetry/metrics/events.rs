@@ -109,7 +109,8 @@ impl EventCounters {
         }
     }
 
-    /// Counts the credits that were refunded or taken back because results were voided.
+    /// Counts the credits that were refunded to projects, or taken back from providers, because agents did not sign
+    /// their results in time.
     pub fn count_voided(&self, voided: Voided) {
         self.count_credits("refunded", voided.refunded);
         self.count_credits("voided", voided.unearned);

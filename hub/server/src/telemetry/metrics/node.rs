@@ -13,11 +13,12 @@ use std::path::Path;
 pub struct Connectivity {
     pub is_link_broken: Vec<([NodeId; 2], bool)>,
     pub is_disk_hanging: Vec<(NodeId, bool)>,
-    /// `None` except on a leader that has a majority.
+    /// How many more voters can fail before the cluster loses its quorum. `None` except on a leader that has a
+    /// majority.
     pub failure_tolerance: Option<u64>,
 }
 
-/// The inputs of the node gauges.
+/// A sample of this node's state, from which its gauges are computed.
 pub(super) struct NodeState<'a> {
     pub cluster: Digest,
     pub status: Status,
@@ -55,7 +56,7 @@ impl<'a> NodeState<'a> {
         let cluster = self.cluster.hex();
         let build = [forge_event::RELEASE.into(), RULES_VERSION.0.to_string(), node, cluster];
         all.add_by("forge_build_info", "Build and cluster identity. Always 1", labels, [(build, 1.0)]);
-        let help = "1 for the current state of the rules, which is `healthy` unless they have hit a bug";
+        let help = "1 for the current state of the hub's decision logic, which is `healthy` unless it has hit a bug";
         let states = RulesState::ALL.map(|state| ([state.to_string()], f64::from(state == self.rules)));
         all.add_by("forge_rules_state", help, ["state"], states);
         self.add_log(&mut all);
@@ -122,7 +123,7 @@ impl<'a> NodeState<'a> {
         }
         let help = "Time for which a peer has responded without storing the entries that it lacks. Leader only";
         all.add_by("forge_raft_peer_stalled_seconds", help, ["peer"], stalled);
-        let help = "1 if this node was rolled back and does not vote until it has caught up";
+        let help = "1 if this node's disk has lost log entries, so that it does not vote until it has caught up";
         all.add("forge_raft_repairing", help, flag(status.repairing));
 
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));

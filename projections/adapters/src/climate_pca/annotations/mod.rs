@@ -1,7 +1,8 @@
-//! What NetCDF files say about a field beyond what the analysis needs: attributes, labels, bounds and flags.
+//! Annotations: the metadata in the input NetCDF files that the analysis itself does not need, such as attributes,
+//! labels, bounds and flags.
 //!
-//! There is one rule: each of them is copied to the NetCDF output, or named in a warning. Files are joined as by
-//! xarray's `concat` with `combine_attrs="drop_conflicts"`.
+//! Every annotation is either copied to the NetCDF output, or named in a warning. The annotations of several files are
+//! joined as by xarray's `concat` with `combine_attrs="drop_conflicts"`.
 
 mod read;
 
@@ -17,21 +18,22 @@ use forge_spec::encoding::{at_most, encode};
 use forge_spec::faults::excerpt;
 use serde::{Deserialize, Serialize};
 
-/// Maximum total size of the annotations, counting 8 bytes per number.
+/// Maximum total size of the metadata that is copied from the input files to the NetCDF output, counting 8 bytes per
+/// number.
 pub const BYTES_MAX: u64 = 8 << 20;
 const COMPANIONS_MAX: usize = 64;
 const RANK_MAX: usize = 4;
 /// Limits on the attributes of one variable or file.
 const ATTRIBUTES_MAX: usize = 256;
 const ATTRIBUTES_BYTES_MAX: u64 = 256 << 10;
-/// Maximum number of omissions that are named.
+/// Maximum number of attributes and variables that the warnings name as missing from the NetCDF output.
 const OMISSIONS_MAX: usize = 32;
 
 /// The metadata of the input files that is copied to the NetCDF output.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Annotations {
     pub(super) global: Attributes,
-    /// The field's name, as `name`, and its attributes.
+    /// The attributes of the variable that is analysed, with the variable's own name as an extra attribute `name`.
     pub(super) field: Attributes,
     #[serde(deserialize_with = "at_most::<_, _, COMPANIONS_MAX>")]
     pub(super) companions: Vec<Companion>,
@@ -43,7 +45,7 @@ pub(super) struct Attributes(
     #[serde(deserialize_with = "at_most::<_, _, ATTRIBUTES_MAX>")] pub Vec<(String, AttributeValue)>,
 );
 
-/// A variable that describes the field.
+/// A NetCDF variable that describes the analysed variable, such as a coordinate, cell bounds or quality flags.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Companion {
     pub name: String,
@@ -61,7 +63,7 @@ pub(super) enum Role {
     /// The bounds of the time coordinate. Like the times, they are decoded to seconds.
     TimeBounds,
     Coordinate,
-    /// Bounds, flags, cell measures and grid mappings.
+    /// Any other variable that describes the data: coordinate bounds, flags, cell measures or a grid mapping.
     Ancillary,
 }
 
@@ -86,7 +88,8 @@ enum Reason {
 struct Omissions(#[serde(deserialize_with = "at_most::<_, _, OMISSIONS_MAX>")] Vec<(Reason, String)>);
 
 impl Omissions {
-    /// Records an omission, unless its name is already listed or the list is full.
+    /// Records that an attribute or variable is left out of the NetCDF output, unless its name is already listed or the
+    /// list is full.
     fn add(&mut self, reason: Reason, name: &str) {
         let name = excerpt(name);
         if self.0.len() < OMISSIONS_MAX && self.0.iter().all(|(_, known)| *known != name) {
@@ -157,7 +160,8 @@ impl Companion {
             && grid.coordinates().all(|coordinate| !coordinate.axes.contains(&axis))
     }
 
-    /// Adds the values of later samples. Returns `false` if the two variables cannot be joined.
+    /// Appends the values that the same variable has in a later file. Returns `false` if the two variables cannot be
+    /// joined.
     fn append(&mut self, later: &Companion, is_same_grid: bool) -> bool {
         // If the later file lays out its grid differently, its values cannot be compared with ours. The outputs are on
         // the first file's grid, so keep that file's variable unchanged.
@@ -207,7 +211,8 @@ impl Annotations {
         self.global.bytes() + self.field.bytes() + self.companions.iter().map(Companion::bytes).sum::<u64>()
     }
 
-    /// Whether annotations from an untrusted source are within the limits and have values of the right length.
+    /// Whether this metadata, which an untrusted agent has reported, is within the size limits and has the right number
+    /// of values for each variable.
     pub fn is_consistent(&self, grid: &Grid, samples: u64) -> bool {
         self.bytes() <= BYTES_MAX
             && self.companions.iter().all(|companion| companion.is_consistent(grid, samples))
@@ -227,13 +232,14 @@ impl Annotations {
         None
     }
 
-    /// Adds the annotations of later files. `grid` is that of the first file, and `later_grid` must match it.
+    /// Merges in the metadata of later input files. `grid` is the grid of the first file, and `later_grid` must match
+    /// it.
     ///
     /// # Errors
     /// `coordinate_differs` if the files label their points differently.
     pub fn append(&mut self, grid: &Grid, later: &Annotations, later_grid: &Grid) -> Result<(), SpecFault> {
         if let Some(labels) = self.differing_labels(grid, later) {
-            let detail = format!("its labels (`{labels}`) do not match those of earlier files");
+            let detail = format!("the file's point labels (`{labels}`) do not match those of earlier files");
             let fix = "give all files the same labels, in the same order";
             return Err(file_fault(FailureCode::CoordinateDiffers, detail, fix));
         }
@@ -262,7 +268,8 @@ impl Annotations {
         Ok(())
     }
 
-    /// Adds a companion if it is within the limits.
+    /// Adds a variable to the metadata that is copied to the output. If it exceeds the limits, records it as omitted
+    /// instead.
     fn keep(&mut self, companion: Companion) {
         if self.companions.len() < COMPANIONS_MAX && self.bytes() + companion.bytes() <= BYTES_MAX {
             self.companions.push(companion);

@@ -1,4 +1,4 @@
-//! Collects the annotations of one file. Only agents do this.
+//! Reads the metadata of one input file that is to be copied to the NetCDF output. Only agents do this.
 //!
 //! Source: CF Conventions 1.11, sections 3.4, 3.5, 5, 6.1 and 7.
 
@@ -38,7 +38,8 @@ const LAYOUT: [&str; 5] = ["Conventions", "coordinates", "_Encoding", "_NCProper
 const INEXACT_MIN: f64 = (1u64 << 53) as f64;
 
 impl Annotations {
-    /// Reads the annotations of the field that `source` describes.
+    /// Reads the attributes and related variables of the NetCDF variable that `source` describes, so that they can be
+    /// copied to the output.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -120,7 +121,8 @@ fn portable(mut values: AttributeValue) -> Option<AttributeValue> {
     Some(values)
 }
 
-/// Returns the names that some attributes of a variable list.
+/// Returns the names of the other variables that a variable lists in the given attributes, such as `coordinates` or
+/// `bounds`.
 fn references<'a>(variable: &'a Variable, attributes: &[&str]) -> BTreeSet<&'a str> {
     let words = attributes.iter().flat_map(|attribute| text(variable, attribute).split_whitespace());
     words.map(|word| word.trim_end_matches(':')).collect()
@@ -237,7 +239,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Gives each sample of an ensemble the values of its member and its time step.
+    /// Repeats the values of a variable so that there is one for each sample. In a file with an ensemble dimension, a
+    /// sample is one time step of one ensemble member.
     fn per_sample(&self, variable: &Variable, values: AttributeValue) -> Result<AttributeValue, Reason> {
         let header = self.file.header();
         let samples = self.source.axes;

@@ -1,4 +1,5 @@
-//! Recognizes the dimensions and the coordinates of a field.
+//! Recognizes which dimensions and coordinates of a NetCDF variable (the *field* to analyse) are time, latitude,
+//! longitude, level and ensemble member.
 
 use super::{base_name, has_repeats, is_versions, split_path, text};
 use crate::climate_pca::attributes::Decoding;
@@ -45,7 +46,7 @@ pub const VERTICAL: Role = Role {
     units: &["pa", "hpa", "millibar", "millibars", "mbar"],
     axis: "Z",
 };
-/// The Python client has the same names.
+/// How to recognize the dimension of ensemble members. The Python client has the same list of names.
 const ENSEMBLE: Role = Role {
     names: &["member", "member_id", "number", "realization", "ens", "ensemble", "ensemble_member"],
     standard_name: "realization",
@@ -143,7 +144,8 @@ impl<'a> Field<'a> {
         self.dimension(dimension).length
     }
 
-    /// Yields the possible coordinates that have this dimension, and no other long one but that of the members.
+    /// Yields the possible coordinate variables that vary along `dimension` and along no other, or that are scalar if
+    /// `dimension` is `None`. Dimensions of length 1, and any other dimension of ensemble members, are ignored.
     fn along(&self, dimension: Option<usize>) -> impl Iterator<Item = &'a Variable> {
         let counts = |at: &usize| self.length(*at) > 1 && (Some(*at) == dimension || !self.is_ensemble(*at));
         let counted: Vec<usize> = self.variable.dimensions.iter().copied().filter(counts).collect();
@@ -177,8 +179,8 @@ impl<'a> Field<'a> {
         self.has_role(dimension, &ENSEMBLE)
     }
 
-    /// Whether nothing suggests that a dimension is horizontal. `spanned` lists the dimensions of latitude and
-    /// longitude.
+    /// Whether a dimension appears not to be horizontal: it has no customary name such as `x` or `lat`, and is not in
+    /// `spanned`, the dimensions that the latitude and longitude variables use.
     pub fn is_extra(&self, dimension: usize, spanned: &[usize]) -> bool {
         !spanned.contains(&dimension) && !is_among(&self.dimension(dimension).name, &HORIZONTAL_NAMES)
     }
@@ -189,7 +191,8 @@ impl<'a> Field<'a> {
         all().find(|other| role.is_declared_by(other)).or_else(|| all().find(|other| role.matches(other)))
     }
 
-    /// Returns the dimensions that count the samples.
+    /// Returns the dimensions along which the samples lie: time and, if there is one, the dimension of ensemble
+    /// members.
     pub fn sample_axes(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> SampleAxes {
         let time = self.time_dimension(lat_lon_dimensions, warnings);
         let is_member = |at: &usize| Some(*at) != time && self.length(*at) > 1 && self.is_ensemble(*at);
@@ -299,7 +302,8 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Reads a time coordinate as a [`TimeAxis`] holds it.
+    /// Reads the values of a time coordinate: one per time step, or one per sample if the times differ between ensemble
+    /// members.
     fn time_values(&self, coordinate: &Variable, samples: SampleAxes) -> Result<Vec<f64>, FileFault> {
         let header = self.file.header();
         let values = self.values(coordinate, &[])?;

@@ -1,4 +1,4 @@
-//! Finds the field in a file, its sample axis and its coordinates.
+//! Finds the variable to analyse (the *field*) in a NetCDF file, along with its time axis and its coordinates.
 //!
 //! Source: CF Conventions 1.11, chapters 4 and 5. Many files lack CF attributes, so customary names count too.
 
@@ -44,7 +44,7 @@ pub(super) fn is_bounds(name: &str) -> bool {
     ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Checks the number of members in one file, or in all.
+/// Checks that a number of ensemble members, in one file or in all files together, is within the limit.
 pub(super) fn check_members(members: u64) -> Result<(), SpecFault> {
     if members <= ENSEMBLE_MAX {
         return Ok(());
@@ -64,7 +64,8 @@ pub(super) fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
     Err(file_fault(FailureCode::TooLarge, detail, "use a coarser grid, a smaller region or fewer samples"))
 }
 
-/// Describes the variable `name` of a NetCDF file, or its only field.
+/// Describes the grid, samples and encoding of the NetCDF variable `name`. Without a name, it chooses the one data
+/// variable that has the most dimensions.
 ///
 /// # Errors
 /// If there is no such variable, or it is not a numeric field within the limits.
@@ -81,7 +82,7 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         |what: &str, fix| file_fault(FailureCode::WrongRank, format!("`{name}` has shape {shape:?}: {what}"), fix);
     let choose_another = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
     if !(1..=RANK_MAX).contains(&shape.len()) || shape.contains(&0) || has_repeats(&variable.dimensions) {
-        return Err(wrong_rank("it is not a field", choose_another));
+        return Err(wrong_rank("it is not a field of values over time and space", choose_another));
     }
     let (decoding, mut warnings) = Decoding::of(variable).map_err(|fault| fault.at(""))?;
 
@@ -172,7 +173,8 @@ fn version_stride(field: &Field<'_>, variable: &Variable, samples: SampleAxes) -
     Some(inner.map(|dimension| field.length(*dimension)).fold(1, u64::saturating_mul))
 }
 
-/// Whether a dimension separates final ERA5 data from preliminary ERA5T data. Each time step has only one of them.
+/// Whether this is the `expver` dimension of an ERA5 reanalysis file, which separates final data from preliminary
+/// (ERA5T) data. Each time step has values in only one of the two.
 fn is_versions(dimension: &Dimension) -> bool {
     dimension.name == "expver" && dimension.length == 2
 }
@@ -191,7 +193,8 @@ fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
     Coordinate { units: units.into(), ..coordinate }
 }
 
-/// Warns of the cyclic column that is often added for plotting.
+/// Returns a warning if the first and last longitude are the same meridian. Such a repeated column is often added for
+/// plotting, and would count twice in the analysis.
 fn repeated_meridian(grid: &Grid) -> Option<String> {
     // Only a rectilinear grid has a first and a last column to compare.
     grid.rectilinear_axes()?;
@@ -244,7 +247,10 @@ fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
         [only] => {
             return Ok((only, header.variables.iter().filter(|other| (2..highest).contains(&rank(other))).collect()));
         }
-        [] => ("there is no numeric field".into(), "use a file with a variable over time and space".into()),
+        [] => (
+            "there is no numeric field (a variable with at least two dimensions)".into(),
+            "use a file with a variable over time and space".into(),
+        ),
         [first, ..] => (
             format!("there are several fields: {}", listed(fields.iter().map(|at| &header.variables[*at]))),
             format!("choose one, as in `var={}`", excerpt(&header.variables[first].name)),

@@ -24,7 +24,8 @@ pub struct Variable {
     pub name: String,
     pub dimensions: Vec<usize>,
     pub attributes: Vec<(String, AttributeValue)>,
-    /// Numbers, or strings with NUL between them. Strings have a last dimension that fits the longest.
+    /// The values: numbers, or strings with NUL between them. A variable of strings has an extra last dimension, whose
+    /// length is that of the longest string.
     pub values: AttributeValue,
 }
 

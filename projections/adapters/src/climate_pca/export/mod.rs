@@ -1,4 +1,4 @@
-//! Writes the result as a NetCDF file, with the coordinates and the annotations of the input.
+//! Writes the result as a NetCDF file, with the coordinates and the metadata of the input files.
 
 mod classic;
 
@@ -15,7 +15,7 @@ use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
 use forge_spec::results::Float;
 
-/// The indices of the dimensions. Those of the grid follow.
+/// The indices of the output file's dimensions. The grid's dimensions start at `GRID`.
 const MODE: usize = 0;
 const SAMPLE: usize = 1;
 const GRID: usize = 2;
@@ -31,7 +31,8 @@ const OWN_NAMES: [&str; 9] = [
     "eof",
 ];
 
-/// Stores the file. `pcs` is samples × modes, and `eofs` yields each mode in output order.
+/// Writes the NetCDF output to a blob, and returns its digest and size. `pcs` holds the principal components as samples
+/// × modes, and `eofs` yields each mode's spatial pattern in the grid order of the output.
 ///
 /// # Errors
 /// If an EOF cannot be read or the file cannot be stored.
@@ -80,9 +81,11 @@ struct Builder<'a> {
     variables: Vec<Variable>,
     /// The names of all dimensions and variables.
     taken: Vec<String>,
-    /// The auxiliary coordinates of the PCs.
+    /// The names of the coordinates that label the samples. They become the `coordinates` attribute of the principal
+    /// components.
     of_samples: Vec<String>,
-    /// The auxiliary coordinates of the EOFs.
+    /// The names of the coordinates that label the grid points. They become the `coordinates` attribute of the spatial
+    /// patterns (EOFs).
     of_points: Vec<String>,
     /// The time from which the output counts seconds, if it has times.
     epoch: Option<i64>,
@@ -153,7 +156,8 @@ impl<'a> Builder<'a> {
         self.variables.push(variable);
     }
 
-    /// Returns the name of a coordinate in the output, and declares it as auxiliary unless it is a dimension's own.
+    /// Returns the name of a coordinate in the output. Unless the coordinate is named after its only dimension, it is
+    /// also recorded for the `coordinates` attributes of the results.
     fn coordinate_name(&mut self, name: &str, dimensions: &[usize]) -> String {
         // A coordinate is a dimension's own if it spans only that dimension and had the same name in the input. It then
         // takes the dimension's name in the output, which may differ.
@@ -194,7 +198,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Copies a variable that describes the input field, unless it has no values of its own.
+    /// Copies a variable that describes the input data, such as labels or cell bounds, to the output. The time and grid
+    /// coordinates are skipped, because they are added separately.
     fn add_companion(&mut self, companion: &Companion) {
         let Some(mut values) = companion.values.clone() else { return };
         if let (Role::TimeBounds, AttributeValue::Numbers(_, seconds)) = (companion.role, &mut values) {

@@ -13,10 +13,11 @@ pub(super) enum Token<'a> {
     End,
 }
 
-/// Longer operators first, so that `<=` is not parsed as `<`.
+/// The operators and punctuation of the expression language. Longer operators come first, so that `<=` is not parsed as
+/// `<`.
 const SYMBOLS: [&str; 16] = ["<=", ">=", "==", "!=", "&&", "||", "+", "-", "*", "/", "^", "(", ")", ",", "<", ">"];
 
-/// Operators from other languages and their equivalents.
+/// Operators from other languages, each with the equivalent that an error message suggests instead.
 const FOREIGN: [(&str, &str); 8] =
     [("**", "^"), ("=", "=="), ("&", "&&"), ("|", "||"), ("!", "!="), ("?", "if(c, a, b)"), ("[", "("), ("]", ")")];
 

@@ -56,9 +56,10 @@ pub enum Variable {
 /// The names that an expression may use, besides functions.
 #[derive(Clone, Copy, Debug)]
 pub enum Names<'a> {
-    /// `u0`…, `z0`… and these constants.
+    /// The uniform random variables `u0`, `u1`, …, the normal random variables `z0`, `z1`, …, and these named
+    /// constants.
     Draws(&'a [(String, f64)]),
-    /// `x0`… for a box with this many dimensions.
+    /// The coordinates `x0`, `x1`, … of an integration domain with this many dimensions.
     Box(u32),
 }
 

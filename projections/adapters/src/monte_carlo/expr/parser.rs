@@ -73,7 +73,7 @@ pub(super) fn numbered(name: &str, letter: &str) -> Option<u64> {
     Some(digits.parse().unwrap_or(u64::MAX))
 }
 
-/// Returns the code and its variables.
+/// Compiles an expression. Returns its stack machine operations, and the variables that it uses.
 pub(super) fn parse(text: &str, names: Names<'_>) -> Result<(Vec<Op>, Vec<Variable>), ExprFault> {
     let mut lexer = Lexer::new(text);
     if text.len() > TEXT_BYTES_MAX {

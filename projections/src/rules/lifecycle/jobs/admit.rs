@@ -30,13 +30,14 @@ use forge_event::{
     JobReduced, JobSubmitted, ProjectId, RequestOrigin, Run, StagePlanned, Timestamp, UserId, Verify, limits,
 };
 
-/// The number of unfinished jobs that every project may have. It may have more while fewer than this are waiting for a
-/// plan.
+/// The number of unfinished jobs that every project may have. A project may have more as long as fewer than this many
+/// are waiting to be planned, and it is within `REMAINING_SHARDS_MAX`.
 pub const UNFINISHED_JOBS_MIN: u64 = 100;
 /// The number of unfinished jobs that every user may have, whatever their colleagues have submitted.
 const USER_UNFINISHED_JOBS_MIN: usize = 20;
-/// Beyond [`UNFINISHED_JOBS_MIN`] jobs, a project may submit only while fewer shards than this remain. The limit is on
-/// their number rather than their length, because the number determines the hub's own load.
+/// A project with at least [`UNFINISHED_JOBS_MIN`] unfinished jobs may submit more only while those jobs have fewer
+/// than this many shards left. The limit is on the number of shards rather than their run time, because the number
+/// determines the hub's own load.
 pub const REMAINING_SHARDS_MAX: u64 = 200_000;
 /// Maximum number of stages of a job, not counting discarded ones.
 const STAGES_MAX: usize = 1024;
@@ -54,7 +55,9 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
         ensure(is_own, || Rejection::out_of_range("/group", "belongs to another user"))?;
     }
     check_label_count(e.labels.len())?;
-    ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("labels must be sorted and unique"))?;
+    ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || {
+        Rejection::internal("a job's labels must be sorted and unique")
+    })?;
     for (name, value) in &e.labels {
         check_label(name, value)?;
     }
@@ -67,9 +70,13 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     })?;
     ensure(e.requirements.cpus <= CPUS_MAX, || Rejection::out_of_range("/requirements/cpus", "must be at most 4096"))?;
     let path_bytes: usize = e.input_paths.iter().map(String::len).sum();
-    ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || Rejection::internal("too many input paths"))?;
+    ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || {
+        Rejection::internal("the job's input paths exceed the limit on their total size")
+    })?;
     check_priority(e.priority)?;
-    ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("limits must be sorted and unique"))?;
+    ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || {
+        Rejection::internal("a job's limits must be sorted and unique")
+    })?;
     for (limit, amount) in &e.limits.0 {
         check_limit(*limit, *amount)?;
     }
@@ -84,13 +91,18 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     })?;
     check_spec(adapter, &e.spec, &e.inputs, e.shard_cells)?;
     ensure(!e.is_open || adapter.tasks().is_some(), || {
-        Rejection::out_of_range("/open", "only a new job with tasks can be open")
+        Rejection::out_of_range("/open", "only a new job with tasks can be open, that is, accept more tasks later")
     })?;
 
     super::dependencies::admit(world, user, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
     super::dependencies::check_reuse(e, adapter)?;
-    ensure(e.recheck.is_none(), || Rejection::internal("only an imported job can be a recheck"))?;
+    ensure(e.recheck.is_none(), || {
+        Rejection::internal(
+            "a new job cannot be a recheck (a rerun of a sample of another job's tasks); only jobs from an earlier \
+             format can",
+        )
+    })?;
     check_verifiable(world, e, adapters)?;
     check_job_count(world, e.project, user)?;
     // A job that may wait needs neither credits nor memory yet.
@@ -114,7 +126,7 @@ fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells
     let checked = adapter.check_spec(&parsed, shard_cells);
     let checked = checked.map_err(|faults| Rejection::Invalid(faults.into_iter().map(Into::into).collect()))?;
     ensure(checked.spec == spec && checked.inputs == inputs, || {
-        Rejection::internal("the spec is not in canonical form")
+        Rejection::internal("the job's spec is not in canonical form, or does not match its list of input blobs")
     })
 }
 
@@ -256,7 +268,8 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         pointer: if matches!(e.verify, Some(Verify::Quorum { .. })) { "/verify/copies" } else { "/verify/mode" }.into(),
         code: "out_of_range".into(),
         detail: format!(
-            "this verification needs matching agents from {needed} providers, but those connected are from {}",
+            "this verification needs matching agents from {needed} providers, but the connected agents that match are \
+             from {}",
             providers.len()
         ),
         fix: Some(fix.into()),
@@ -298,7 +311,8 @@ pub fn check_job_count(world: &World, id: ProjectId, user: Option<UserId>) -> Ad
     Ok(())
 }
 
-/// Checks that a project's quotas let a job start now, if its first accumulator takes `accumulator_bytes`.
+/// Checks that a project's quotas let a job start now, if aggregating the results of its first stage takes
+/// `accumulator_bytes` of memory.
 ///
 /// # Errors
 /// [`Rejection::TooManyJobs`] if other jobs are in the way, or [`Rejection::QuotaExceeded`] if waiting for them would
@@ -319,7 +333,11 @@ fn check_quotas(world: &World, id: ProjectId, accumulator_bytes: u64) -> Admitte
     let quota = project.accumulator_bytes_max();
     // Count the memory of funded stages, and what the jobs that are waiting to be admitted are expected to need.
     let in_use = load.accumulator_bytes + load.expected_accumulator_bytes;
-    let needs = || format!("the job needs up to {accumulator_bytes} bytes of accumulator memory");
+    let needs = || {
+        format!(
+            "the job needs up to {accumulator_bytes} bytes of accumulator memory (for merging its results on the hub)"
+        )
+    };
     if accumulator_bytes > quota {
         return over_quota(format!("{}, which exceeds the quota of project `{name}` ({quota} bytes)", needs()));
     }
@@ -332,13 +350,15 @@ fn check_quotas(world: &World, id: ProjectId, accumulator_bytes: u64) -> Admitte
     Ok(())
 }
 
-/// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
-/// the fact reads them from disk.
+/// Checks a change to a job. If the job has already moved from the state to disk, its project and its labels cannot be
+/// checked here, so the node that proposes the change reads them from disk.
 pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Timestamp) -> Admitted {
     let missing = || Rejection::not_found(e.job);
     world.tenants.require_access(by, e.project).map_err(|_| missing())?;
     let is_sorted = !e.changes.is_empty() && e.changes.is_sorted_by(|a, b| a.order() < b.order());
-    ensure(is_sorted, || Rejection::internal("changes must be sorted and unique"))?;
+    ensure(is_sorted, || {
+        Rejection::internal("the changes to a job must be sorted and unique, and there must be at least one")
+    })?;
     let Some(job) = world.jobs.get(e.job) else {
         // A job that is not in the state may have retired, and then only its name and labels can change.
         ensure(world.jobs.may_be_retired(e.job) && e.changes.iter().all(JobChange::is_descriptive), missing)?;
@@ -392,14 +412,16 @@ fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admi
     check_label_count(label_count)
 }
 
-/// Checks that an effect is due, and that its node is a member of the cluster.
+/// Checks the event with which a node starts work for a job outside the rules, such as planning a stage. That work must
+/// be due, and the node must be a member of the cluster.
 pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
     let is_due = world.jobs.effect_due(e.effect.job(), &world.cluster) == Some((e.effect, e.try_number));
     ensure(is_due, || Rejection::EffectNotCurrent(e.effect))?;
     world.cluster.require_member(e.node).map(drop)
 }
 
-/// Returns the job of an effect, if this try of the effect may deliver its outcome.
+/// Checks that the outcome of an effect (work outside the rules, such as planning a stage) comes from its current try,
+/// and returns the effect's job. Outcomes of earlier tries are rejected.
 fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Job, Rejection> {
     let job = world.jobs.get(effect.job()).ok_or(Rejection::EffectNotCurrent(effect))?;
     // Most outcomes count only from the try that `effect.started` has recorded, which fences off earlier tries. Where
@@ -413,7 +435,7 @@ fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Jo
     Ok(job)
 }
 
-/// Checks the report of a failed effect.
+/// Checks the report that an effect (work outside the rules, such as planning a stage) has failed.
 pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     let is_bounded = match &e.failure {
         EffectFailure::Reported(Diagnostic { text, .. }) => text.len() <= limits::ATTEMPT_LOG_BYTES_MAX,
@@ -421,7 +443,9 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
         EffectFailure::Memory { pointer, .. } => pointer.len() <= NAME_BYTES_MAX,
         _ => true,
     };
-    ensure(is_bounded, || Rejection::internal("the diagnostic is too long"))?;
+    ensure(is_bounded, || {
+        Rejection::internal("the report of a failure to plan, check or finish a job is too long or malformed")
+    })?;
     match e.effect {
         // Any node checks the blobs of results as they arrive, so this effect has no recorded start to compare with.
         EffectId::Check { job } => world.jobs.unfinished(job).map(drop).ok_or(Rejection::EffectNotCurrent(e.effect)),
@@ -429,7 +453,7 @@ pub fn effect_failed(world: &World, e: &EffectFailed) -> Admitted {
     }
 }
 
-/// Checks that a plan comes from the job's running effect and is within the limits.
+/// Checks that a stage's plan comes from the current try at planning that stage, and is within the limits.
 pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let job = running_effect(world, EffectId::Plan { job: e.job, stage: e.stage }, e.try_number)?;
     // Discarded stages do not count towards `STAGES_MAX`, but they do use up stage numbers.
@@ -447,21 +471,25 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     })
 }
 
-/// Checks that a result document comes from the job's running effect and is well-formed.
+/// Checks that a job's result document comes from the current try at building it, and is well-formed.
 ///
 /// The document is either inline in the event, or stored as a blob and then optionally accompanied by a summary.
 pub fn reduced(world: &World, e: &JobReduced) -> Admitted {
     let job = running_effect(world, EffectId::Reduce { job: e.job }, e.try_number)?;
     if e.document.is_some() {
-        ensure(e.summary.is_none(), || Rejection::internal("an inline document has no separate summary"))?;
+        ensure(e.summary.is_none(), || {
+            Rejection::internal("a result document that is stored in the log must not have a separate summary")
+        })?;
         return check_inline(e.document.as_deref(), &e.digest, e.bytes);
     }
     let blobs = world.tenants.blobs();
     let has_size = blobs.get(job.project(), &e.digest).is_some_and(|blob| blob.bytes == e.bytes);
     ensure(has_size && blobs.is_output_of(job.project(), &e.digest, e.job), || {
-        Rejection::internal("a document that is not inline must be one of the job's outputs")
+        Rejection::internal(
+            "a result document that is stored as a blob must be one of the job's outputs, with the stated size",
+        )
     })?;
     ensure(e.summary.as_ref().is_none_or(|summary| summary.len() <= INLINE_BYTES_MAX), || {
-        Rejection::internal("the summary is too long")
+        Rejection::internal("the summary of the job's result is too long")
     })
 }

@@ -35,7 +35,7 @@ pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted
     blobs.set_manifest_unread(e.project, id, adapter.manifest(&e.spec).is_some());
 }
 
-/// Applies a client's changes to a job, which may have retired.
+/// Applies a client's changes to a job, which may already have moved from the state to disk.
 pub fn changed(world: &mut World, e: &JobChanged) {
     let Some(job) = world.jobs.get(e.job) else {
         // The job has retired, so each node applies the change to its own record on disk.
@@ -63,7 +63,8 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
 }
 
-/// Ends a failed effect, and queues the failure of its job.
+/// Applies the failure of work that the leader did for a job, such as planning a stage. The job is marked to fail later
+/// in the same event batch.
 pub fn effect_failed(world: &mut World, e: &EffectFailed) {
     let job = e.effect.job();
     world.jobs.end_effect(job);
@@ -192,7 +193,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
 
 /// Finishes a job that was cancelled.
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
-    // A job is an orphan if its owner has been removed. `removal` is then the event that did so.
+    // If the job's owner has been removed from the project, `removal` is the event that did so.
     let removal = world.tenants.users_mut().remove_orphan(e.job);
     let request = world.jobs.cancel_requests().iter().find(|(_, request)| request.job == e.job);
     // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
@@ -201,7 +202,8 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
     finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 
-/// Frees everything that a job holds except its leases and its escrow, which later decisions release.
+/// Moves a job to a final state, and frees everything that it holds except its leases and its reserved credits, which
+/// later decisions release.
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
     // If the job's owner has been removed, the job is listed for cancellation, which must not happen once it has ended.

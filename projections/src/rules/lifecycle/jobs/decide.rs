@@ -52,7 +52,8 @@ pub fn cancellations(d: &mut Decider<'_>) {
     }
 }
 
-/// Fails the jobs whose effect failed, or that triggered a bug in the rules.
+/// Fails the jobs that were marked for failure in this event batch, for example because their planning failed or
+/// because they triggered a bug in the rules.
 pub fn failures(d: &mut Decider<'_>) {
     let pending_failures = d.world.jobs.pending_failures().to_vec();
     for pending in pending_failures {
@@ -73,7 +74,8 @@ pub fn missed_deadlines(d: &mut Decider<'_>) {
     }
 }
 
-/// Funds the stages that were planned in this batch.
+/// Reserves credits for the stages that were planned in this event batch. A job whose stage cannot be funded either
+/// waits or fails.
 pub fn admissions(d: &mut Decider<'_>) {
     let planned = d.world.jobs.newly_planned().to_vec();
     for id in planned {

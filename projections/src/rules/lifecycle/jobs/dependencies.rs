@@ -20,7 +20,8 @@ use forge_event::{Dependency, Failure, JobId, JobSubmitted, ProjectId, UserId};
 /// Maximum number of dependencies of a project's unfinished jobs together. It also bounds the number of jobs that are
 /// waiting, and so the cost of the event that ends a dependency.
 const PROJECT_DEPENDENCIES_MAX: u64 = 5120;
-/// Maximum number of dependencies of one user's unfinished jobs, which leaves some of the project's to colleagues.
+/// Maximum number of dependencies of one user's unfinished jobs. It is lower than the project's limit, so that one user
+/// cannot use that limit up.
 const USER_DEPENDENCIES_MAX: u64 = 4096;
 /// An upper bound on the encoded size of a dependency without its folder.
 const DEPENDENCY_BYTES: usize = 16;
@@ -28,8 +29,9 @@ const DEPENDENCY_BYTES: usize = 16;
 /// Checks that a job of `project` can depend on `dependency`, which is at `position` in its `after`.
 ///
 /// # Errors
-/// If the dependency is not a job of the project, or can no longer succeed. One that has retired is found only if it
-/// [is met](Dependency::is_met) or has been [reinstated](World::reinstate).
+/// If the dependency is not a job of the project, or can no longer succeed. A job that has moved from the state to disk
+/// is accepted only if the submitting node has marked the dependency as [met](Dependency::is_met), or if the job has
+/// been [loaded back](World::reinstate).
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
     let id = dependency.job;
     let pointer = format!("/after/{position}/job");
@@ -58,12 +60,13 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
 pub fn admit(world: &World, user: Option<UserId>, e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let folders = || e.after.iter().filter_map(|dependency| dependency.folder.as_deref());
     ensure(e.after.len() <= DEPENDENCIES_MAX && folders().all(is_dependency_folder), || {
-        Rejection::internal("too many dependencies, or an invalid folder")
+        Rejection::internal("the job has too many dependencies, or an invalid folder name for a dependency's outputs")
     })?;
     let bytes = e.spec.len() + e.after.len() * DEPENDENCY_BYTES + folders().map(str::len).sum::<usize>();
     // The event has to fit into a batch. A single dependency is always allowed, so that any job can be retried.
     ensure(e.after.len() <= 1 || bytes <= INLINE_BYTES_MAX, || {
-        let detail = "the dependencies are too large next to the rest of the job; use fewer, or shorter folders";
+        let detail = "the dependencies are too large: with the job's spec, they exceed 64 KiB; use fewer dependencies, \
+            or shorter folder names";
         Rejection::invalid("/after", "too_large_inline", detail)
     })?;
     let mut seen = BTreeSet::new();
@@ -93,7 +96,11 @@ pub fn check_reuse(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let mut reuses = e.after.iter().filter_map(|after| after.reuse);
     let Some(reuse) = reuses.next() else { return Ok(()) };
     ensure(execution::supports_reuse(adapter, reuse) && !e.is_open && reuses.next().is_none(), || {
-        Rejection::out_of_range("/after", "only a new command job that is not open can reuse another job, and only one")
+        Rejection::out_of_range(
+            "/after",
+            "only a new command job that is not open for more tasks can reuse another job's results, and only those of \
+             one job",
+        )
     })
 }
 
@@ -133,10 +140,12 @@ pub fn fail_unmet(d: &mut Decider<'_>) {
     }
 }
 
-/// Checks that another job may be made from this one, or may read its results. `action` describes that in the error.
+/// Checks that the results of `job` may be used by another job, for example as a dependency or for a retry. `action`
+/// describes that use in the error.
 ///
 /// # Errors
-/// [`Rejection::InvalidTransition`] if the job is an imported recheck, which has results for only some of its tasks.
+/// [`Rejection::InvalidTransition`] if the job is a *recheck*: a job from an earlier format of the state that reran
+/// only a sample of another job's tasks, and so lacks most results.
 pub fn require_ordinary(id: JobId, job: &Job, action: &str) -> Admitted {
     let Some(recheck) = &job.submitted.recheck else { return Ok(()) };
     let reason = format!("{id} is a recheck, which ran only a sample of its tasks; use {} instead", recheck.job);

@@ -40,7 +40,8 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     world.jobs.set_fundability(project, fundability);
 }
 
-/// Re-evaluates whether a job that is waiting for credits is stopped by its own limit, and so must not hold up others.
+/// Re-evaluates whether a job that is waiting for credits is blocked by its own `max_credits`. Such a job is taken out
+/// of its project's queue for credits, so that it does not hold up other jobs.
 ///
 /// Call it whenever the job changes.
 pub fn refresh_job(world: &mut World, id: JobId) {

@@ -1,4 +1,5 @@
-//! Retirement: a finished job leaves the state, so that memory follows live work rather than history.
+//! Retirement: a finished job moves from the in-memory state to disk, so that memory use depends on the current work
+//! and not on the number of past jobs.
 //!
 //! Each node keeps the job's record on disk instead, and updates those records from the batch's `retired_changes`.
 
@@ -8,10 +9,10 @@ use crate::world::{RetiredChange, RetiredJob, World};
 use alloc::sync::Arc;
 use forge_event::{JobId, JobRetired, RetentionChanged};
 
-/// Maximum number of jobs that one batch retires.
+/// Maximum number of finished jobs that one event batch moves from the state to disk.
 const RETIRED_JOBS_MAX: usize = 1024;
 
-/// Checks the delay after which finished jobs retire.
+/// Checks a new setting for how long finished jobs stay in memory before they are moved to disk.
 pub fn admit_settings(e: &RetentionChanged) -> Admitted {
     ensure(e.retire_after.is_none_or(|delay| delay <= RetentionChanged::RETIRE_AFTER_MAX), || {
         Rejection::out_of_range("/retire_after", "must be at most 30d")
@@ -27,15 +28,16 @@ pub fn refresh(world: &mut World, id: JobId) {
     }
 }
 
-/// Retires the jobs that this batch has deleted, which cannot wait.
+/// Removes the jobs that this event batch has deleted from the state. Unlike other finished jobs, they cannot be left
+/// for a later batch.
 pub fn retire_deleted(d: &mut Decider<'_>) {
     while let Some(job) = d.world.jobs.deleted().keys().next().copied() {
         d.emit(JobRetired { job });
     }
 }
 
-/// Retires the settled jobs that are due. Jobs that do not fit into this batch remain due, which wakes the leader
-/// again.
+/// Moves finished jobs from the state to disk once their time has come. Jobs that do not fit into this event batch
+/// remain due, which makes the leader start another batch.
 pub fn retire_due(d: &mut Decider<'_>) {
     for _ in 0..RETIRED_JOBS_MAX {
         match d.world.jobs.next_retirement() {
@@ -45,7 +47,8 @@ pub fn retire_due(d: &mut Decider<'_>) {
     }
 }
 
-/// Removes a settled job from the state, and hands its record to the projection of retired jobs unless it was deleted.
+/// Removes a finished job from the state. Unless the job was deleted, its record is passed on to be stored on each
+/// node's disk.
 pub fn retired(world: &mut World, id: JobId) {
     // The event that deleted the job, if it has been deleted.
     let deletion = world.jobs.deleted().get(&id).copied();

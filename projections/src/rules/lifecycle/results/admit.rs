@@ -23,7 +23,9 @@ pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     };
     let chain = &world.aggregation.chains()[e.agent];
     let count = e.shards.count();
-    ensure(e.position == chain.position() + 1, || Rejection::internal("result positions must be consecutive"))?;
+    ensure(e.position == chain.position() + 1, || {
+        Rejection::internal("an agent's results must be numbered consecutively, without gaps or repeats")
+    })?;
     ensure(chain.unsigned_count() + count <= UNSIGNED_COUNT_MAX, || Rejection::TooManyUnsigned {
         limit: UNSIGNED_COUNT_MAX,
     })?;
@@ -36,7 +38,8 @@ pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     e.results.iter().try_for_each(|run| check_inline(run.inline.as_deref(), &run.digest, run.bytes))
 }
 
-/// Checks that the signed hash is part of the agent's chain of results.
+/// Checks that the hash which an agent has signed matches the hub's own hash chain of that agent's results, at a
+/// position that is not signed yet.
 pub fn signed(world: &World, e: &ResultsSigned) -> Admitted {
     world.agents.require(e.agent)?;
     let last = world.aggregation.chains()[e.agent].get(e.upto);
@@ -54,7 +57,10 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     // A finished job with tasks accepts no failure reports, because the hub has to revoke its leases itself.
     let is_accepted = world.jobs.get(e.job).is_none_or(execution::accepts_failure_reports);
     ensure(first_role.is_some() && is_accepted && roles.all(|role| role == first_role), || {
-        Rejection::internal("a failure must refer to live leases of the agent that have the same role")
+        Rejection::internal(
+            "a failure report must refer to live leases of the reporting agent that all have the same role (such as \
+             work or spot check)",
+        )
     })
 }
 
@@ -63,6 +69,6 @@ pub fn attempt_log(world: &World, e: &AttemptLogged) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     ensure(e.text.len() <= ATTEMPT_LOG_BYTES_MAX, || Rejection::internal("the attempt's log is too long"))?;
     ensure(world.scheduler.leases().holds(e.agent, e.lease()), || {
-        Rejection::internal("a log must refer to a live lease of the agent")
+        Rejection::internal("an attempt's log must refer to a lease that the agent still holds")
     })
 }

@@ -14,7 +14,8 @@ use crate::scheduler::LeaseEnd;
 use crate::world::World;
 use forge_event::{LeaseId, RequeueReason, ResultReceived, ResultRejected, ResultRejection, ResultsSigned};
 
-/// Appends results to their agent's chain, to be accepted or rejected later in this batch.
+/// Appends delivered results to their agent's hash chain of results. They are accepted or rejected later in this event
+/// batch.
 pub fn received(world: &mut World, e: &ResultReceived, adapters: &dyn Adapters) {
     // Allow the lease's whole grace period for the signature, in case the agent disconnects between delivering and
     // signing.
@@ -49,9 +50,8 @@ pub fn rejected(world: &mut World, e: &ResultRejected) {
     }
 }
 
-/// Settles the results that a signature covers: holds back their pay, and lets their jobs use them.
-///
-/// Pay that is held back can still be forfeited, and becomes payable later.
+/// Applies an agent's signature of its results. The pay for the accepted ones joins the agent's held earnings, which
+/// can still be forfeited and become payable later, and unfinished jobs can use those results.
 pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     let agent = e.agent;
     let mut results = world.aggregation.chains_mut().sign(e);

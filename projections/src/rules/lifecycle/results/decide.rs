@@ -43,10 +43,10 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
     }
 }
 
-/// Returns the class in which a result is accepted, or why it is rejected. It counts only while its agent holds the
-/// lease.
+/// Decides whether a delivered result is accepted, and returns either its class or the reason for rejecting it. A
+/// result can be accepted only while its agent holds the lease.
 ///
-/// The class is `Structural` for ordinary work, and `Recomputed` for the answer to a spot check. The `match` is on
+/// The class is `Structural` for ordinary work, and `Recomputed` for the result of a spot check. The `match` is on
 /// `None` if the agent does not hold the lease, and otherwise on whether the lease is for ordinary work.
 fn judge(
     world: &World,

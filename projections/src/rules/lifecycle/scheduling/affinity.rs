@@ -14,14 +14,17 @@ use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use forge_event::{AgentId, Event, JobId};
 
-/// How far a job may get ahead of its fair share, as the running time of its tasks.
+/// How far a job may get ahead of its fair share by keeping the CPUs on which its worker processes are already running.
+/// It is measured in milliseconds of its tasks' run time.
 const LEAD_MS_MAX: u128 = 20_000;
 
-/// The number of leases that jobs with warm workers have completed on each agent in the current batch.
+/// For each agent, how many leases each job with *warm workers* (processes that stay alive between tasks) has completed
+/// in the current event batch. Such a job may get the freed CPUs back out of turn.
 pub struct FreedCpus(BTreeMap<AgentId, BTreeMap<JobId, u64>>);
 
 impl FreedCpus {
-    /// Counts the results that `decisions` accept, by agent and job, for jobs with warm workers.
+    /// Counts the results that `decisions` accept, by agent and job, for jobs whose worker processes stay alive between
+    /// tasks.
     pub fn new(world: &World, decisions: &[Event]) -> FreedCpus {
         let mut freed: BTreeMap<AgentId, BTreeMap<JobId, u64>> = BTreeMap::new();
         for decision in decisions {
@@ -34,8 +37,9 @@ impl FreedCpus {
         FreedCpus(freed)
     }
 
-    /// Removes and returns a job whose warm workers on `agent` let it go ahead of the job that is `first` in line, with
-    /// the most leases that it may get.
+    /// Finds a job that has just freed CPUs on `agent` and may keep them, although the job `first` is ahead of it in
+    /// the queue. Returns that job and the most leases that it may get. The job's count of freed CPUs is reset, so that
+    /// it gets them only once.
     pub fn take_job(&mut self, world: &World, agent: AgentId, first: JobId) -> Option<(JobId, u64)> {
         let freed = self.0.get_mut(&agent)?;
         let is_alone = freed.len() == 1;
@@ -77,8 +81,9 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     siblings.all(|sibling| may_overtake(world, agent, job, sibling))
 }
 
-/// Returns whether job `id` may go ahead of a competitor: it uses no more CPUs, and its lead in fair share is worth at
-/// most [`LEAD_MS_MAX`] of its running time.
+/// Returns whether job `id` may go ahead of a competing job in the queue. It may if it uses no more CPUs than the
+/// competitor, and is ahead of its fair share by at most [`LEAD_MS_MAX`] of its run time. A competitor that has nothing
+/// running and that a user is probably waiting for is never overtaken.
 fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) -> bool {
     if id == competitor_id {
         return true;

@@ -21,7 +21,7 @@ use forge_event::{
     ShardIndex, ShardReportedFailed, ShardRequeued,
 };
 
-/// How much of an attempt's log a failure keeps.
+/// Maximum number of bytes of a failed attempt's log that are kept with the record of the failure.
 const QUOTED_BYTES_MAX: usize = 1024;
 
 impl World {
@@ -88,7 +88,7 @@ pub fn end_without_result(
     retirement::refresh(world, job);
 }
 
-/// Shortens a report to what a failure keeps.
+/// Truncates the text of an agent's failure report to `QUOTED_BYTES_MAX`, so that it can be kept in the state.
 fn quoted(mut report: FailureReport) -> FailureReport {
     let text = &mut report.diagnostic.text;
     if text.len() > QUOTED_BYTES_MAX {
@@ -163,7 +163,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     // Find the leases that were waiting for their agent to build the job's software, while they are still live.
-    let set_aside_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
+    let parked_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_parked(e.agent, *lease)));
     execution::bill_interrupted(world, end, Interruption::Reported(e.code));
     let report = FailureReport { diagnostic: Diagnostic { code: e.code, text }, never_started: e.never_started };
     end_without_result(world, end, reason, Some(report));
@@ -173,7 +173,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     // A hand-back suggests that tasks wait too long in agents' queues, so the job's tasks are no longer prefetched. The
     // tasks that were waiting for a build will prefer this agent, which now has their software.
     if reason == RequeueReason::HandedBack {
-        execution::handed_back(world, end, &set_aside_leases);
+        execution::handed_back(world, end, &parked_leases);
     }
 }
 

@@ -21,7 +21,8 @@ use alloc::collections::BTreeMap;
 use core::cell::Cell;
 use forge_event::{AgentId, JobId, Role, ShardIndex};
 
-/// Maximum number of agents that a search passes over because they leave too soon. It then takes the next one.
+/// Maximum number of agents that the search for a task's agent skips because they will shut down too soon. After that,
+/// it takes the next suitable agent however soon it shuts down.
 const EXPIRING_AGENTS_SEEN_MAX: usize = 256;
 
 /// Leases shards to an agent, along with reserving the credits that they need.
@@ -37,17 +38,18 @@ pub fn assign(d: &mut Decider<'_>, assignment: Assignment) {
     execution::reserve_for_next(d, job);
 }
 
-/// Returns a test of whether the course of a job so far allows an agent to have a shard.
+/// Returns a function that says whether an agent may get a shard, given what has happened in the job so far. An agent
+/// may not, for example, if it is still building the job's software, or if the job's tasks keep failing on it.
 pub(super) fn suits_job(d: &Decider<'_>, shard: (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
     let objection = objections::of_job(&d.world, shard, demand, move |at| d.wake_at(at));
     move |agent| objection(agent).is_none()
 }
 
-/// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
+/// Returns the best eligible agent for a shard of a job, and how many such shards the agent has room for.
 ///
-/// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
-/// take. If the result would need confirmation and no agent has failed the shard, it prefers an idle anchor, whose
-/// result needs none.
+/// For a task, an agent that will not shut down within the task's time limit is preferred, and then one that stays for
+/// as long as the job's tasks typically take. If the shard's result would need confirmation and no agent has failed the
+/// shard, an idle anchor is preferred: the operator trusts such an agent, so its result needs no confirmation.
 pub(super) fn place(
     d: &Decider<'_>,
     (id, shard): (JobId, ShardIndex),

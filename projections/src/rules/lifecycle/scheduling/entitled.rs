@@ -10,13 +10,16 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{AgentId, JobId, Resources};
 
-/// Gives the resources of preempted tasks to the jobs for which they were freed, and then serves the people who are
-/// below their share. `assign_checks` assigns the waiting spot checks of some jobs.
+/// Assigns the work that goes ahead of the queue while preemption is enabled. First, the resources of preempted tasks
+/// go to the jobs for which they were freed. Then the users who are below their fair share are served.
+///
+/// `assign_checks` assigns the waiting spot checks of the given jobs.
 pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &BTreeSet<JobId>)) {
     for (agent, job) in Vec::from(d.world.scheduler.vacated()) {
         serve_one(d, job, agent);
     }
-    // Whatever has come free on an agent so far stays free until its last victim has ended.
+    // An agent on which tasks are being preempted gets no other work that reserves resources until the last of those
+    // tasks has ended.
     let clearing = d.world.scheduler.preemptions().orders().map(|(_, order)| (order.agent, Withheld::Entirely));
     d.withheld.extend(clearing);
 
@@ -30,7 +33,8 @@ pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &
     }
     let mut shares = Shares::of(world, &backlogs);
     let short_work = short_work(&backlogs, &shares);
-    // Checks come after retries in the queue, so a task that was stopped for one would get its resources back.
+    // Spot checks come after retries in the queue. If they were not assigned here, a task that was preempted to make
+    // room for a spot check would get its resources back.
     let is_owed_a_check =
         |it: &&Backlog<'_>| it.check.is_some() && shares.owed_count(it.person, it.demand.resources()) > 0;
     let jobs_owed_a_check = BTreeSet::from_iter(backlogs.iter().filter(is_owed_a_check).map(|backlog| backlog.job));
@@ -43,15 +47,17 @@ pub fn serve(d: &mut Decider<'_>, assign_checks: impl FnOnce(&mut Decider<'_>, &
     }
 }
 
-/// Returns the share of each person who has short shards waiting.
+/// Returns the fair share of each user who has short shards waiting, which are the shards that are sent to agents
+/// without reserving resources.
 fn short_work(backlogs: &[Backlog<'_>], shares: &Shares) -> BTreeMap<Person, Amount> {
     let short = backlogs.iter().filter(|backlog| backlog.demand.sharing == Sharing::Prefetched);
     short.map(|backlog| (backlog.person, shares.share_of(backlog.person))).collect()
 }
 
-/// Returns the agents on which people's short shards use CPUs within their shares.
+/// Returns the agents to keep free for short shards: those on which the users in `unmet` are running such shards, up to
+/// each user's fair share.
 ///
-/// Short shards reserve nothing, so a long task could take their CPUs at any time, and would then be preempted.
+/// Short shards reserve nothing, so a long task could otherwise take their CPUs at any time, only to be preempted.
 fn agents_for_short_work(world: &World, mut unmet: BTreeMap<Person, Amount>, shares: &Shares) -> Vec<AgentId> {
     let scheduler = &world.scheduler;
     let mut agents = Vec::new();

@@ -15,14 +15,18 @@ use crate::world::World;
 use alloc::collections::BTreeSet;
 use forge_event::{AgentId, AttemptLimit, DurationMs, FailureCode, JobId, LeaseId, MoveRequested, ShardReportedFailed};
 
-/// One batch considers this many unstarted attempts of the oldest jobs, plus a random sample of the same size.
+/// When looking for tasks to move to idle agents, one event batch considers this many unstarted attempts of the oldest
+/// jobs, plus a random sample of the same size.
 const UNSTARTED_SEEN_MAX: usize = 128;
-/// An attempt that has been reported as fetching is assumed to need at least this much longer.
+/// An attempt whose agent has reported that it is still fetching inputs is assumed to need at least this much longer
+/// before it starts.
 const REMAINING_US_MIN: u64 = 1_000_000;
-/// How long an unanswered request keeps other tasks from moving to the same CPUs.
+/// How long an idle agent's CPUs are kept for a task that is to move there, while the hub waits for the task's current
+/// agent to hand it back.
 const ANSWER_TIME_MAX: DurationMs = DurationMs(10_000);
 
-/// Requests moves to agents that have nothing better to do. Call it after everything else has been assigned.
+/// Asks agents to hand back tasks that they have not started yet, if an idle agent could start those tasks much sooner.
+/// Call it after everything else has been assigned.
 pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
     if !d.world.scheduler.fleet().any_ready() {
         return;
@@ -48,7 +52,8 @@ pub fn requested(world: &mut World, e: &MoveRequested) {
     world.scheduler.attempts_mut().request_move(e.lease(), e.target, now);
 }
 
-/// Returns the agent that a task moves to, if this report hands it back as requested.
+/// If the report `e` hands back a task that the hub has asked for in order to move it, returns the agent that the task
+/// moves to.
 pub(super) fn confirmed_target(world: &World, e: &ShardReportedFailed) -> Option<AgentId> {
     if e.code != FailureCode::NotStartedInTime || e.shards.count() != 1 {
         return None;
@@ -72,10 +77,11 @@ fn has_idle_room(d: &Decider<'_>, agent: AgentId, demand: &Demand) -> bool {
     idle_count > 0
 }
 
-/// Returns an idle agent that is expected to start a task in less than half the time that its holder still needs.
+/// Returns an idle agent that is expected to start a task in less than half the time that `holder`, the agent with the
+/// task's lease, still needs.
 ///
-/// `unplaceable` collects the demands for which no agent is idle, because finding that out can take a search of them
-/// all.
+/// `unplaceable` caches the jobs and requirements for which no agent is idle, because finding that out can take a
+/// search of all agents.
 fn better_agent(
     d: &Decider<'_>,
     lease: LeaseId,
@@ -85,7 +91,8 @@ fn better_agent(
     let scheduler = &d.world.scheduler;
     let LeaseId { job: id, shard, .. } = lease;
     let job = &d.world.jobs[id];
-    // A move is one more start. While starts are paced, agents are idle because the hub is busy.
+    // Moving a task counts as starting one more. If the hub is at its limit on tasks that are starting, agents are idle
+    // only because of that limit, and a move would not help.
     if scheduler.starts_left(job) == 0 {
         return None;
     }
@@ -119,10 +126,10 @@ fn better_agent(
     if would_start_sooner(&d.world, lease, grant, holder, target) { Some(target) } else { None }
 }
 
-/// Returns whether a task that has not started may be taken from its holder at all.
+/// Returns whether a task that has not started may be moved away from `holder`, the agent that has its lease.
 ///
-/// A task in a *race* already has attempts on several agents. During and just after an outage of the hub, no task
-/// moves, because the delay may not be its holder's.
+/// Among other conditions, the task must not already have attempts on several agents. No task moves during or just
+/// after an outage of the hub, because the delay may not be the agent's fault.
 fn may_move(d: &Decider<'_>, lease: LeaseId, holder: AgentId, grant: &Grant) -> bool {
     let scheduler = &d.world.scheduler;
     let work = scheduler.work(lease.job).expect("the caller has found the job's work");
@@ -140,7 +147,8 @@ fn may_move(d: &Decider<'_>, lease: LeaseId, holder: AgentId, grant: &Grant) -> 
         && !outages::may_have_held_up(d, grant)
 }
 
-/// Returns whether `target` is expected to start a task in less than half the time that its holder still needs.
+/// Returns whether `target` is expected to start a task in less than half the time that `holder`, the agent with the
+/// task's lease, still needs.
 fn would_start_sooner(world: &World, lease: LeaseId, grant: &Grant, holder: AgentId, target: AgentId) -> bool {
     let scheduler = &world.scheduler;
     let fleet = scheduler.fleet();

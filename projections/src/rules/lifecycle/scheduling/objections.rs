@@ -1,4 +1,5 @@
-//! Why an agent that meets a shard's demand may still not have it. The scheduler and `explain` both ask here.
+//! Reasons for not giving a shard to an agent that meets the shard's requirements. The scheduler and `explain` both use
+//! these functions.
 //!
 //! A shard's *demand* is what it requires of an agent, and an *untouched* shard is waiting for its first attempt.
 
@@ -8,7 +9,8 @@ use crate::rules::execution;
 use crate::world::World;
 use forge_event::{AgentId, JobId, ShardIndex, Timestamp};
 
-/// Returns a function that finds the first objection to giving a waiting shard to an agent.
+/// Returns a function that gives the first reason why an agent should not get a waiting shard although it meets the
+/// shard's requirements, or `None` if there is no such reason.
 pub fn objections(
     world: &World,
     (id, shard): (JobId, ShardIndex),
@@ -19,7 +21,9 @@ pub fn objections(
     move |agent| of_retry(agent).or_else(|| of_job(agent))
 }
 
-/// Finds the objections that follow from the course of a job so far. `wake_at` is told when they may lapse.
+/// Returns a function that gives the reason, if any, why an agent should not get a shard because of what has happened
+/// in the job so far, such as tasks failing on that agent. `wake_at` is called with each time at which the answer may
+/// change.
 pub(super) fn of_job(
     world: &World,
     (id, shard): (JobId, ShardIndex),
@@ -30,9 +34,10 @@ pub(super) fn of_job(
     move |agent| if world.scheduler.is_building(agent, id) { Some(Objection::Building) } else { of_model(agent) }
 }
 
-/// Finds the objections that follow from a requeued shard's history. An untouched shard has none.
+/// Returns a function that gives the first reason, if any, why an agent should not get a shard because of the shard's
+/// earlier attempts, such as having just failed it.
 ///
-/// The returned function gives the first objection to an agent, or `None` if there is none.
+/// A shard that is waiting for its first attempt has no such reasons.
 pub(super) fn of_retry(
     world: &World,
     (id, shard): (JobId, ShardIndex),

@@ -44,12 +44,14 @@ use forge_event::{
     Resources, Role, Runs, SchedulingChanged, ShardIndex,
 };
 
-/// One batch makes room on at most this many agents, because each takes a search of all that could run the task.
+/// Maximum number of searches for tasks to preempt in one event batch. Each search makes room on one agent, and has to
+/// examine all agents that could run the waiting task.
 const SEARCHES_MAX: usize = 16;
-/// The time that a victim gets beyond its grace period, to begin its final upload.
+/// How long a preempted task gets beyond its grace period to begin its final upload. After that, its lease expires.
 const STOPPING_TIME_MAX: DurationMs = DurationMs(600_000);
 
-/// Returns the agents for which a spot check is waiting. Only the rules for built-in kinds know who may verify what.
+/// A function that returns the agents that could carry out a waiting spot check. It is passed in, because only the
+/// rules for built-in kinds know which agent may check which result.
 pub type Verifiers = fn(&World, &SpotCheck) -> Vec<AgentId>;
 
 /// A lease that takes up part of an agent.
@@ -60,24 +62,26 @@ struct Occupant {
     gpus: GpuSet,
 }
 
-/// Who wants tasks to be stopped.
+/// A user who is below their fair share, and for whose waiting job other users' tasks may be stopped.
 #[derive(Clone, Copy)]
 struct Claimant {
     person: Person,
-    /// Tasks that have started after this time are safe.
+    /// When the user's job had waited long enough for preemption. Tasks that were assigned after this time are not
+    /// stopped for it.
     overdue_at: Elapsed,
 }
 
-/// A task that may be stopped.
+/// A running task that may be preempted to make room for another user's work.
 #[derive(Clone, Copy)]
 struct Victim {
     occupant: Occupant,
     owner: Person,
-    /// The work that is lost unless the task saves a checkpoint: its amount times its age in milliseconds.
+    /// The work that is lost unless the task saves a checkpoint: the amount of resources that it holds, times its run
+    /// time so far in milliseconds.
     loss: Amount,
 }
 
-/// What will be in use on one agent once its victims have ended.
+/// The resources that will be in use on one agent once the tasks that are being preempted there have ended.
 #[derive(Clone)]
 struct Room {
     capacity: Resources,
@@ -128,9 +132,10 @@ struct Planner<'w> {
     world: &'w World,
     verifiers: Verifiers,
     shares: Shares,
-    /// The agents on which tasks are being stopped, including the waiting tasks that will take their place.
+    /// The future use of resources on each agent where tasks are being stopped, including the waiting tasks that will
+    /// take their place.
     rooms: BTreeMap<AgentId, Room>,
-    /// For how many shards of each job earlier batches have had tasks stopped.
+    /// For each job, the number of its waiting shards for which earlier event batches are already making room.
     promised_counts: BTreeMap<JobId, u64>,
     orders: Vec<PreemptionOrdered>,
     searches_left: usize,
@@ -164,8 +169,8 @@ impl<'w> Planner<'w> {
         planner
     }
 
-    /// Makes room for as many of a job's waiting tasks as its owner is owed. Returns `false` if that is impossible for
-    /// one of them.
+    /// Plans which tasks to stop so that as many of a job's waiting tasks fit as its owner's fair share allows. Returns
+    /// `false` if no tasks can be found to stop for one of them.
     fn make_room(&mut self, backlog: &Backlog<'_>, overdue_at: Elapsed) -> bool {
         let Backlog { job, person, ref demand, .. } = *backlog;
         let size = demand.resources();
@@ -217,7 +222,8 @@ impl<'w> Planner<'w> {
         self.orders.push(PreemptionOrdered { job, agent, shard, attempt, for_job, for_shard });
     }
 
-    /// Returns the tasks to stop on one agent so that a claimant's task fits, or `None` if no permitted set suffices.
+    /// Returns the tasks to stop on one agent so that a waiting task that needs `needed` fits there. Returns `None` if
+    /// stopping the tasks that may be stopped for `claimant` would not be enough, or if the task fits already.
     fn victims(&self, agent: AgentId, needed: Resources, claimant: Claimant) -> Option<Vec<Victim>> {
         let mut candidates = self.stoppable(agent, claimant);
         if candidates.is_empty() {
@@ -253,8 +259,11 @@ impl<'w> Planner<'w> {
         Some(victims)
     }
 
-    /// Takes candidates in order, as far as their owners' shares allow, until `needed` fits. Returns the room without
-    /// them, and those that were taken.
+    /// Picks tasks to stop from `candidates`, in order, until `needed` fits. A task is skipped if stopping it would
+    /// take its owner below their fair share.
+    ///
+    /// Returns the agent's use of resources without the picked tasks, and those tasks. Returns `None` if `needed` never
+    /// fits.
     fn take_until_fits(
         &self,
         candidates: &[Victim],
@@ -279,7 +288,7 @@ impl<'w> Planner<'w> {
         None
     }
 
-    /// Returns the tasks on an agent that could each be stopped for a claimant.
+    /// Returns the tasks on an agent that may each be stopped to make room for `claimant`, the user who is waiting.
     fn stoppable(&self, agent: AgentId, claimant: Claimant) -> Vec<Victim> {
         let world = self.world;
         let mut victims = Vec::new();
@@ -312,19 +321,21 @@ fn may_stop(world: &World, grant: &Grant, lease: LeaseId) -> bool {
     let job = &world.jobs[lease.job];
     let work = scheduler.work(lease.job).expect("the job has an owner in the queue");
     let is_check = work.history(lease.shard).reports.has_votes();
-    // Shards of built-in kinds are short, and a task in place cannot run a second time.
+    // Only tasks are preempted, because shards of built-in kinds are short. A task that runs in its user's own folder
+    // is exempt, because it must not run a second time.
     job.has_tasks()
         && job.in_place().is_none()
         && grant.role == Role::Work
         && !is_check
         && work.race(lease.shard).is_none()
-        && !grant.set_aside.contains(lease.shard)
+        && !grant.parked.contains(lease.shard)
         && scheduler.attempts().phase(lease) < Phase::Delivering
         && !scheduler.preemptions().is_ordered(lease)
 }
 
-/// Returns the agents that could take a job's next shard or check if they had room, and that can stop a single task.
-/// Each comes with what the shard would need there.
+/// Returns the agents on which tasks could be preempted for a job: those that could take its next shard or spot check
+/// if they had room, and whose release can stop a single task. Each agent comes with the resources that the shard would
+/// need there.
 fn usable_agents(world: &World, backlog: &Backlog<'_>, verifiers: Verifiers) -> Vec<(AgentId, Resources)> {
     let Backlog { job, ref demand, check, .. } = *backlog;
     let fleet = world.scheduler.fleet();
@@ -363,9 +374,11 @@ fn startable_shards(world: &World, backlog: &Backlog<'_>, count_max: u64) -> Vec
     shards.take_while(|shard| is_ready(*shard) && work.demand(job, *shard) == backlog.demand).collect()
 }
 
-/// Returns when a job has waited for `after`, but not before preemption was turned on.
+/// Returns the time from which tasks may be preempted for a job: when it has waited for `after`, but not before
+/// preemption was turned on.
 ///
-/// The wait is that of the job's untouched shards or, if it has none, of its oldest retry or spot check.
+/// The wait is that of the job's shards that have had no attempt yet or, if it has none, that of its oldest retry or
+/// spot check.
 fn overdue_at(world: &World, backlog: &Backlog<'_>, after: DurationMs) -> Elapsed {
     let work = world.scheduler.work(backlog.job).expect("the job has a backlog");
     let waiting_since = match (backlog.check, work.next_shard().and_then(|shard| work.wait(shard))) {
@@ -376,8 +389,8 @@ fn overdue_at(world: &World, backlog: &Backlog<'_>, after: DurationMs) -> Elapse
     waiting_since.after(after).max(world.scheduler.preemptions().set_at)
 }
 
-/// Orders tasks to stop for the people who have waited too long below their share. Call it after everything that fits
-/// has been assigned.
+/// Orders running tasks to stop, to make room for users who are below their fair share and have waited too long. Call
+/// it after everything that fits has been assigned.
 pub fn preempt(d: &mut Decider<'_>, verifiers: Verifiers) {
     let world = &*d.world;
     let Some(after) = world.scheduler.preemptions().after.filter(|_| is_contested(world)) else { return };
@@ -409,7 +422,8 @@ pub fn preempt(d: &mut Decider<'_>, verifiers: Verifiers) {
     }
     let Planner { orders, searches_left, .. } = planner;
     d.defer_if(searches_left == 0);
-    // The victims for one task are of no use without each other, so the orders are made all together or not at all.
+    // Stopping only some of the tasks that are in a waiting task's way would be of no use, so either all orders are
+    // made or none.
     if !orders.is_empty() && !d.is_full() {
         orders.into_iter().for_each(|order| d.emit(order));
     }
@@ -425,7 +439,8 @@ pub fn could_make_room(world: &World, job: JobId) -> bool {
     !planner.orders.is_empty()
 }
 
-/// Ends the leases of victims whose agents have not stopped them in time. That counts against the agent.
+/// Expires the leases of preempted tasks that their agents have not stopped in time. That counts as a failure of the
+/// agent.
 pub fn expire_ignored(d: &mut Decider<'_>) {
     for (lease @ LeaseId { job, shard, attempt }, PreemptionOrder { agent, due, .. }) in
         Vec::from_iter(d.world.scheduler.preemptions().orders())

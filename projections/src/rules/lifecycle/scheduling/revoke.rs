@@ -1,4 +1,5 @@
-//! Ending leases that have expired, lost a race, or outlived their agent, their job or the consent to them.
+//! Ends leases that have expired, whose shard another attempt has completed first, whose agent is gone, whose job has
+//! finished, or whose agent is no longer allowed to run them.
 //!
 //! A *grant* is the leases from one `shard.assigned` event that their agent still holds. Its `deadline` is the end of
 //! its current *term* or, while its agent is disconnected, of a *grace period*. Its *timeout* is the total time that
@@ -15,10 +16,12 @@ use forge_event::{
     AgentId, AttemptNumber, JobId, LeaseExpired, LeaseId, LeaseRevoked, RevokeReason, Role, Runs, ShardIndex,
 };
 
-/// Maximum number of leases that each of these steps ends in one batch, give or take a grant.
+/// Maximum number of leases that one event batch ends because they are overdue, and separately because their job has
+/// finished. Leases from one assignment end together, so the limit can be exceeded slightly.
 const ENDED_LEASES_MAX: u64 = 4096;
 
-/// Leases grouped in the way that events name them, with the reason to revoke them. Without one, they expire.
+/// The shards whose leases are to be ended, grouped so that each group fits one event. The key's last element is the
+/// reason for revoking the leases, or `None` if they expire.
 type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason>), Vec<ShardIndex>>;
 
 /// Revokes attempts at shards for which another agent's result was accepted in this batch.
@@ -34,8 +37,10 @@ pub fn lost_races(d: &mut Decider<'_>) {
     }
 }
 
-/// Ends the leases whose term or grace period is over. Those of an absent agent are revoked, which does not count
-/// against the shard, unless the attempt has used up its timeout anyway.
+/// Ends the leases that were not renewed in time, or whose disconnected agent has not returned in time.
+///
+/// The leases of a disconnected agent are revoked, which does not count as a failure of the shard, unless the attempt
+/// has run out of time anyway.
 pub fn overdue_leases(d: &mut Decider<'_>) {
     end_leases(d, |world, budget| {
         let is_lost = |agent, grant: &Grant| {
@@ -65,9 +70,11 @@ pub fn leases_of_finished_jobs(d: &mut Decider<'_>) {
     });
 }
 
-/// Groups whole grants until `budget` leases are used up. Returns `None` if that leaves nothing to end.
+/// Groups the leases in `grants` by the event that will end them, and deducts their number from `budget`. Returns
+/// `None` if there are none, or if the budget is used up.
 ///
-/// `reason` gives the reason to revoke a grant, or `None` if the grant expires. The last grant may exceed the budget.
+/// A grant (the leases from one assignment) is never split, so the last one may exceed the budget. `reason` gives the
+/// reason to revoke a grant, or `None` if the grant expires.
 fn group<'w>(
     grants: impl Iterator<Item = (AgentId, &'w Grant)>,
     reason: impl Fn(AgentId, &Grant) -> Option<RevokeReason>,

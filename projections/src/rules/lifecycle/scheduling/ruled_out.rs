@@ -1,6 +1,8 @@
-//! Why each agent that placement did not compare was left out. Only the explanation of an assignment asks this.
+//! Finds out why each of the agents that the scheduler did not compare for an assignment was left out. Only the
+//! explanation of an assignment needs this.
 //!
-//! Placement uses indexes, and never visits most agents. This module puts each of them to the same tests.
+//! The scheduler uses indexes, and never visits most agents. This module applies the same conditions to every agent,
+//! one by one.
 
 use super::objections::objections;
 use crate::demand::Demand;
@@ -13,10 +15,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{AgentId, JobId, ShardIndex};
 
-/// The tests of one placement that do not follow from the state alone.
+/// The conditions that the scheduler applied when it chose an agent for one shard, and that cannot be derived from the
+/// state alone.
 pub struct Tests<'a> {
     pub is_withheld: &'a dyn Fn(AgentId) -> bool,
-    /// The conditions of whichever rule has asked for an agent.
+    /// Whether an agent meets the extra conditions of the scheduling rule that was looking for an agent.
     pub is_eligible: &'a dyn Fn(AgentId) -> bool,
 }
 
@@ -48,7 +51,8 @@ pub fn ruled_out(
         } else if let Some(objection) = objection_to(id) {
             describe(objection).into()
         } else if !(tests.is_eligible)(id) {
-            // The rule has wanted one particular agent, or for a speculative attempt a fast one that lacks the shard.
+            // The scheduling rule wanted one particular agent or, for a speculative attempt, a fast agent that is not
+            // already running the shard.
             "not eligible for an assignment of this sort".into()
         } else {
             world.scheduler.why_outranked(id, candidates.keys().copied())
@@ -64,12 +68,15 @@ fn describe(objection: Objection) -> &'static str {
         Objection::Failures => "ruled out by failures in this job",
         Objection::Failing { .. } => "held back because such tasks kept failing on it",
         Objection::NotIndependent => "not independent of the agents whose result was being checked",
-        Objection::OtherClass => "of a class in which the task could not be checked",
-        Objection::Unsettled => "waiting for others to check its results",
+        Objection::OtherClass => "had a CPU class or GPU model on which the task's result could not be compared",
+        Objection::Unsettled => "waiting for other agents to check its earlier results",
         Objection::OtherBuilds => "lacked the software build that the job had to use",
         Objection::LeavesTooSoon => "about to shut down",
         Objection::AvoidedUntil(_) => "had just failed this shard",
-        Objection::CrashWouldNotCount => "could not show whether the shard crashes agents",
+        Objection::CrashWouldNotCount => {
+            "belonged to the same provider as the agents that crashed, so could not show whether the shard crashes \
+             agents"
+        }
         Objection::Stalling => "had already stalled this shard",
     }
 }

@@ -37,16 +37,19 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs, ShardIndex};
 
-/// Maximum number of batches in one event, which lists each of them.
+/// Maximum number of leases in one assignment event if each lease covers a batch of tasks, because the event then has
+/// to list every lease.
 const BATCHES_MAX: u64 = 256;
-/// A pass leaves a job's other retries once this many that await a verdict have found no agent. Each of them
-/// costs a search, and they wait for the same few agents.
+/// Once this many of a job's tasks that need a second run for confirmation have found no agent, a pass over the queue
+/// skips the remaining retries. Each of them would cost a search, and they all wait for the same few agents.
 const UNPLACED_CHECKS_MAX: u32 = 64;
-/// After this many misses in one requirement class, a pass stops looking for tasks that end in time to backfill.
+/// After this many shards of one requirement class (the same requirements apart from size) have found no agent, a pass
+/// over the queue stops looking for *backfill*: tasks that would end before an agent is needed for the larger shard
+/// that it is kept free for.
 const BACKFILL_MISSES_MAX: usize = 128;
 
-/// What one pass over the queue has learned about one requirement class (a demand without its size). Agents only get
-/// fuller during a pass, so this stays valid.
+/// What one pass over the queue has learned about one requirement class, that is, about the shards whose requirements
+/// differ only in their amounts of resources. Agents only get fuller during a pass, so this knowledge stays valid.
 #[derive(Default)]
 struct SearchState {
     /// The shard sizes for which an agent may still be found.
@@ -57,7 +60,7 @@ struct SearchState {
     passed: Passed,
     /// The queue entries in which a shard did not fit, each with the position at which the search resumes.
     resume_at: BTreeMap<(JobId, QueueEntry), ShardPosition>,
-    /// How often that has happened to each job.
+    /// For each job, how many of its shards have found no agent in this pass.
     miss_counts: BTreeMap<JobId, u32>,
     /// The sum of `miss_counts`.
     miss_count: usize,
@@ -68,8 +71,8 @@ impl SearchState {
         SearchState { free_capacity: FreeCapacity::UNLIMITED, ..SearchState::default() }
     }
 
-    /// Records that a shard of an entry has found no agent. The search goes on at `resume_at` within that entry, or
-    /// else with the next entry.
+    /// Records that a shard of the queue entry `missed` has found no agent. The search goes on at `resume_at` within
+    /// that entry or, if that is `None`, with the next entry.
     fn record_miss(&mut self, missed: QueuePosition, resume_at: Option<ShardPosition>) {
         *self.miss_counts.entry(missed.job).or_default() += 1;
         self.miss_count += 1;
@@ -90,7 +93,8 @@ impl SearchState {
 ///
 /// The queue is indexed by requirement class, so the cursor searches each class separately and merges the results.
 struct QueueCursor {
-    /// The classes that may still have an entry to serve, each keyed by a lower bound on the position of that entry.
+    /// The requirement classes that may still have a queue entry to serve, each with a lower bound on the position of
+    /// that entry.
     classes: BinaryHeap<Reverse<(QueuePosition, RequirementClass)>>,
     searches: BTreeMap<RequirementClass, SearchState>,
 }
@@ -130,7 +134,8 @@ impl QueueCursor {
         self.searches.entry(class).or_insert_with(SearchState::unlimited)
     }
 
-    /// Searches a class again from the head of the queue.
+    /// Makes the pass search a requirement class again from the head of the queue, and forget what it has learned about
+    /// that class.
     fn restart(&mut self, class: RequirementClass) {
         self.searches.remove(&class);
         self.classes.push(Reverse((QueuePosition::default(), class)));
@@ -139,16 +144,17 @@ impl QueueCursor {
 
 /// Which shards a pass over the queue may assign.
 enum Scope<'a> {
-    /// Only as many shards as it takes to bring each person up to their share.
+    /// Only as many shards as it takes to bring each user up to their fair share.
     BelowShare(&'a mut Shares),
     /// The pass stops at the first shard that has had no attempt yet.
     RetriesOnly,
     Everything,
 }
 
-/// What the queue's next entry gets.
+/// What the scheduler can do for the next entry in the queue: grant leases, keep agents free for it, or nothing.
 enum Offer {
-    /// Leases of `batch_size` shards each, which start with `shards`.
+    /// Leases on `agent`, each of which covers `batch_size` consecutive shards. `shards` has the first shard of each
+    /// lease.
     Leases { agent: AgentId, shards: Runs, batch_size: u32, attempt: AttemptNumber },
     /// No agent has room for this size, so these agents are kept free for it.
     Withhold { agents: Vec<(AgentId, Withheld)>, size: Resources, resume_at: Option<ShardPosition> },
@@ -156,7 +162,8 @@ enum Offer {
     Nothing,
 }
 
-/// Serves the queue, and calls `cut_in` before the first untouched shard is assigned.
+/// Assigns waiting shards to agents in the order of the queue, and calls `cut_in` before any shard gets its first
+/// attempt.
 ///
 /// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
 /// new work, but may not take the agents that the work at the head of the line is waiting for.
@@ -175,7 +182,8 @@ pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
     }
 }
 
-/// Serves the people who are below their share, in the order of the queue, and counts what they get in `shares`.
+/// Assigns shards only to users who are below their fair share, in the order of the queue, and adds what they get to
+/// `shares`.
 pub(super) fn serve_below_share(d: &mut Decider<'_>, shares: &mut Shares) {
     pass(d, Scope::BelowShare(shares));
 }
@@ -196,14 +204,16 @@ pub(super) fn serve_one(d: &mut Decider<'_>, job: JobId, agent: AgentId) {
     }
 }
 
-/// Returns the size of a job's next shard, and how many leases of it would bring its owner up to their share.
+/// Returns the resources that a job's next shard needs, and how many such shards would bring the job's owner up to
+/// their fair share.
 fn owed(d: &Decider<'_>, shares: &Shares, next: QueuePosition) -> (Resources, u64) {
     let work = d.world.scheduler.work(next.job).expect("a queued job is unfinished");
     let demand = work.demand(&d.world.jobs[next.job], work.next_shard().expect("a queued job has a waiting shard"));
     (demand.resources(), shares.owed_count((next.project, next.owner), demand.resources()))
 }
 
-/// Goes through the queue in order. Returns `false` if it has stopped at untouched shards that it may not assign.
+/// Goes through the queue in order, and assigns the shards that `scope` allows. Returns `false` if a pass for retries
+/// only has stopped early, because it has reached shards that are waiting for their first attempt.
 fn pass(d: &mut Decider<'_>, mut scope: Scope<'_>) -> bool {
     if !d.world.scheduler.fleet().any_ready() {
         return true;
@@ -262,7 +272,8 @@ fn pass(d: &mut Decider<'_>, mut scope: Scope<'_>) -> bool {
     true
 }
 
-/// Makes a search skip all sizes that the agents cannot take any more.
+/// Restricts the search in a requirement class to the shard sizes that some agent can still take, so that the queue
+/// skips all others.
 fn narrow(d: &Decider<'_>, search: &mut SearchState, class: RequirementClass) {
     let scheduler = &d.world.scheduler;
     let demand = &scheduler.queue().requirement_classes()[class];
@@ -290,8 +301,8 @@ fn assign_from_queue(d: &mut Decider<'_>, cursor: &mut QueueCursor, assignment: 
     }
 }
 
-/// Works out what one entry of the queue gets: up to `count_max` leases on an agent that `is_wanted`, within the limits
-/// of its job and of the batch.
+/// Works out what one entry of the queue gets, without assigning anything yet: up to `count_max` leases on an agent
+/// that `is_wanted` accepts, within the limits of the job and of the event batch.
 fn offer(
     d: &Decider<'_>,
     search: &SearchState,
@@ -341,9 +352,10 @@ fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, firs
     None
 }
 
-/// Finds an agent for up to `count_max` leases of a job's next untouched shards.
+/// Finds an agent for up to `count_max` leases of a job's next shards that have had no attempt yet.
 ///
-/// Only agents for which `is_wanted` holds are chosen. If none has room, the offer names the agents to withhold.
+/// Only agents for which `is_wanted` holds are chosen. If none has room, the offer names the agents to keep free for
+/// these shards.
 fn offer_untouched(
     d: &Decider<'_>,
     search: &SearchState,
@@ -375,8 +387,8 @@ fn offer_untouched(
     let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
     let shards_per_cpu = share.div_ceil(world.scheduler.fleet()[agent].capacity.cpus.into());
     let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
-    // A task that waits on a busy agent counts as starting, so it must not use up a start that an idle agent could
-    // have.
+    // The hub limits how many tasks may be starting at once, and a task that waits in a busy agent's queue counts as
+    // starting. So a busy agent must not use up the part of that limit that idle agents could use.
     let idle_count = u64::from(world.scheduler.fleet()[agent].idle_count_for(demand));
     let fitting_count = fitting_count.min(idle_count.max(even_share(world, demand, world.scheduler.starts_left(job))));
     let lease_count = (alike_count / u64::from(batch_size))

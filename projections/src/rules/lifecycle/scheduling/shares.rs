@@ -39,7 +39,7 @@ pub type Person = (ProjectId, UserId);
 
 const WHOLE: Amount = 1 << 80;
 
-/// What a project or a person has, and should have.
+/// How much of the cluster a project or a person holds and wants, and what their fair share is.
 #[derive(Clone, Copy, Default, Debug)]
 struct Account {
     held: Amount,
@@ -59,7 +59,7 @@ pub struct Shares {
     people: BTreeMap<Person, Account>,
 }
 
-/// The shards of one job that could start if there were room.
+/// The waiting shards of one job that could start if agents had free capacity.
 pub struct Backlog<'w> {
     pub job: JobId,
     pub person: Person,
@@ -105,8 +105,8 @@ fn backlog_of_checks(world: &World, id: JobId) -> Option<Backlog<'_>> {
     Some(Backlog { job: id, person, demand, count: 1, check: Some(check) })
 }
 
-/// Returns whether holdings can be unfair in a way that the queue does not soon correct: several people have jobs, and
-/// some of those have long tasks.
+/// Returns whether one person could keep more than a fair share of the cluster for a long time. That is possible if
+/// several people have unfinished jobs, and at least one of those jobs has long tasks.
 pub fn is_contested(world: &World) -> bool {
     let scheduler = &world.scheduler;
     let mut people = scheduler.all_work().map(|(id, _)| scheduler.queue().person_of(id));
@@ -159,7 +159,7 @@ impl Shares {
         shares
     }
 
-    /// Returns how much of what is free the waiting shards could use now.
+    /// Returns how much of the connected agents' free capacity the waiting shards in `backlogs` could use right now.
     fn usable_free_amount(&self, world: &World, backlogs: &[Backlog<'_>]) -> Amount {
         let fleet = world.scheduler.fleet();
         // A spot check waits only if nothing is free on the agents that may carry it out.
@@ -204,9 +204,11 @@ impl Shares {
         held.saturating_sub(share)
     }
 
-    /// Returns the most that may be taken from `victim` for `claimant`, without pushing anyone below their share.
+    /// Returns the largest amount of resources that preemption may take from `victim` for `claimant`, without pushing
+    /// anyone below their fair share.
     ///
-    /// Between projects, the claimant's project has to be below its share, and the victim's has to stay at its own.
+    /// If the two are in different projects, the claimant's project has to be below its share, and the victim's project
+    /// must not fall below its own share.
     pub fn takeable(&self, victim: Person, claimant: Person) -> Amount {
         let [from, to] =
             [victim, claimant].map(|(project, _)| self.projects.get(&project).copied().unwrap_or_default());
@@ -219,12 +221,13 @@ impl Shares {
         }
     }
 
-    /// Counts an amount that a person has just been given or promised. The shares stay as they are.
+    /// Records that a person has just been assigned or promised an amount of resources. Fair shares are not recomputed.
     pub fn grant(&mut self, person: Person, amount: Amount) {
         self.change(person, |account| account.granted += amount);
     }
 
-    /// Counts an amount that a person is about to lose. The shares stay as they are.
+    /// Records that a person is about to lose an amount of the resources that they hold. Fair shares are not
+    /// recomputed.
     pub fn subtract_held(&mut self, person: Person, amount: Amount) {
         self.change(person, |account| account.held = account.held.saturating_sub(amount));
     }
@@ -246,13 +249,14 @@ impl Shares {
 
 /// Divides `total` among accounts in proportion to their weights, and gives none more than it wants.
 fn divide(total: Amount, mut accounts: Vec<(Amount, &mut Account)>) {
-    // The most modest go first, so that whatever they leave is divided among the rest.
+    // The accounts that want the least for their weight go first, so that what they leave is divided among the rest.
     accounts.sort_by_key(|(weight, account)| account.wanted / weight);
     let mut remaining = total;
     let mut remaining_weight: Amount = accounts.iter().map(|(weight, _)| weight).sum();
     for (weight, account) in accounts {
         account.share = account.wanted.min(remaining * weight / remaining_weight);
-        // All who want more get a part of the same remainder, so that no share is rounded up.
+        // The remainder shrinks only for an account that gets all it wants. The other accounts all divide the same
+        // remainder, so that no share is rounded up.
         if account.share == account.wanted {
             remaining -= account.share;
             remaining_weight -= weight;

@@ -13,10 +13,12 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, EventIndex, JobId, Role, Runs, ShardIndex};
 
-/// One batch considers this many of the oldest stragglers, plus a random sample of the same size.
+/// Limits the search for unusually slow shards (stragglers). One event batch considers this many of the oldest, plus a
+/// random sample of the same size.
 const STRAGGLERS_SEEN_MAX: usize = 512;
 
-/// Straggling shards of one grant that have the same history.
+/// Unusually slow shards from one assignment that have the same attempt number and must avoid the same agents, so that
+/// they can be given to another agent together.
 struct Stragglers {
     job: JobId,
     shards: Vec<ShardIndex>,
@@ -25,7 +27,8 @@ struct Stragglers {
     last_attempt: AttemptNumber,
 }
 
-/// Returns the shards of a straggling grant that may have a speculative attempt.
+/// Returns the shards that may get a speculative attempt, among the overdue ones that the event `assigned` leased to
+/// the agent `holder`.
 ///
 /// The shards are grouped so that those of one group can share an assignment.
 fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Stragglers> {
@@ -61,7 +64,7 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
     groups
 }
 
-/// Gives straggling shards to further agents.
+/// Starts speculative attempts: gives each unusually slow shard to another agent as well, and the first result wins.
 pub fn assign_speculative(d: &mut Decider<'_>) {
     if !d.world.scheduler.fleet().any_ready() {
         return;
@@ -78,7 +81,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
             continue;
         }
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned) {
-            // If the code below panics, this job gets the blame.
+            // If the code below panics, this job is suspected of having caused the panic.
             d.working_on(job);
             // The shards come from one grant and none needs a special lease, so the first one's demand stands for all.
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();

@@ -81,8 +81,8 @@ fn unusable_areas_and_trends_are_rejected() {
     for (spec, cause) in [
         (with_areas(&blobs, &rearranged(-150.0)), "coordinates of `areacella` do not match"),
         (with_areas(&blobs, &npy(&[6, 4], &areas())), "areas of shape [6, 4]"),
-        (with_areas(&blobs, &npy(&[4], &[1.0, -1.0, 1.0, 1.0])), "an area is -1.0"),
-        (with_areas(&blobs, &npy(&[4], &[1.0, 1e20, 1.0, 1.0])), "an area is 1e20"),
+        (with_areas(&blobs, &npy(&[4], &[1.0, -1.0, 1.0, 1.0])), "cell area is -1.0"),
+        (with_areas(&blobs, &npy(&[4], &[1.0, 1e20, 1.0, 1.0])), "cell area is 1e20"),
         (with_areas(&blobs, &npy(&[4], &[0.0; 4])), "all areas are zero"),
         (with(json!({"area_var": "sst"})), "an axis of length 12"),
         (with(json!({"area_var": "cell"})), "did you mean `area_var=cells`"),

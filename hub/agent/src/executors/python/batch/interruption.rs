@@ -1,14 +1,15 @@
-//! The ways in which a call can end without a record.
+//! The ways in which a Python call can end without its worker sending a return value or an exception.
 
 use crate::runner::Halt;
 use forge_contract::adapter::Fault;
 use forge_kernels::host::Stop;
 
-/// Why a call has no record from its worker, which has to be replaced.
+/// Why a Python worker did not deliver a call's return value or exception. In every case, the worker cannot be used
+/// again.
 pub(super) enum Interruption {
     Halt(Halt),
     InvalidReply,
-    /// The call's record has this many bytes, for which there is no room.
+    /// The call's pickled value or exception has this many bytes, which exceeds the limit.
     TooLarge(u64),
 }
 

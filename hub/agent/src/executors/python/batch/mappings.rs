@@ -1,10 +1,13 @@
-//! Answers a worker's requests to map one of its job's objects.
+//! Answers a Python worker's requests to memory-map one of the objects that were uploaded with its job, instead of
+//! receiving a copy.
 
 use super::{Batch, Interruption, Process};
 use forge_event::Digest;
 
 impl Batch<'_> {
-    /// Returns the path of the file that a worker has asked for, or `None` unless that is a whole object of its job.
+    /// Handles a worker's request to memory-map an uploaded object: links the object's blob into the sandbox, and
+    /// returns the path of that file. Returns `None` if the request is not for a whole object of the worker's job, or
+    /// the file cannot be linked.
     pub(super) fn link(&self, request: &[u8], process: &mut Process) -> Result<Option<Vec<u8>>, Interruption> {
         let (name, bytes, mapped): (String, u64, Vec<String>) =
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;

@@ -1,4 +1,5 @@
-//! Answers a worker's requests for its function, its items and other objects.
+//! Answers a Python worker's requests for data: the pickled function, the arguments of its calls (items), and other
+//! objects of its job.
 
 use super::{Batch, Interruption};
 use forge_event::Digest;
@@ -7,11 +8,13 @@ use forge_tasks::python::Source;
 
 /// Maximum size of a part of a pickle that is sent to a worker.
 pub(super) const READ_BYTES_MAX: u64 = 1 << 20;
-/// Maximum number of an argument's blobs that are downloaded ahead of the worker.
+/// If a call's argument is the result of another job, it can be spread over many blobs. At most this many of them are
+/// downloaded before the worker asks for them.
 const FETCHED_SLICES_MAX: usize = 8;
 
 impl Batch<'_> {
-    /// Returns the bytes that a worker has asked for, as far as they exist, or `None` if they are not its job's.
+    /// Handles a worker's request for a byte range of the job's function, arguments or objects. Returns the bytes,
+    /// which may be fewer than requested, or `None` if the request names something that does not belong to the job.
     pub(super) fn read(&self, request: &[u8]) -> Result<Option<Vec<u8>>, Interruption> {
         let (name, offset, length): (String, u64, u64) =
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
@@ -56,7 +59,8 @@ impl Batch<'_> {
     }
 }
 
-/// Returns the slices that make up a range of the concatenated `parts`, as far as it exists. None is empty.
+/// Treats `parts` as one concatenated stream, and returns the slices that cover `length` bytes of it from `offset`.
+/// They cover less if the stream ends earlier. No returned slice is empty.
 fn select(parts: &[Slice], mut offset: u64, mut length: u64) -> Vec<Slice> {
     let mut selected = Vec::new();
     for part in parts {

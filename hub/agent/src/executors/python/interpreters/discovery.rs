@@ -1,6 +1,7 @@
 //! Finds the Python interpreters of this machine, and uv.
 //!
-//! Each candidate is run, because its name proves nothing: pyenv has shims for versions that are not active.
+//! Each candidate is run to find out what it is, because its name is not reliable: pyenv, for example, has `python3.N`
+//! shims for versions that are not active.
 
 use crate::machine::stamp::{Memo, RETRY_INTERVAL, Stamp};
 use crate::machine::{Finding, mounts, tool};
@@ -15,11 +16,13 @@ use std::time::Duration;
 const MINOR_VERSIONS: RangeInclusive<u32> = 10..=30;
 /// Timeout for an interpreter or uv to say which version it is.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(30);
-/// How long a program on the `PATH` that is no interpreter is left alone. pyenv has many, and they are slow.
+/// How long the agent waits before it again tries a `python3` program on the `PATH` that turned out not to be a working
+/// interpreter. pyenv installs many such shims, and they are slow to run.
 const SHIM_RETRY_INTERVAL: Duration = Duration::from_secs(600);
-/// The names of uv next to this program: as the release files have it, and as pip installs it along with the wheel.
+/// The file names under which the package installer `uv` is looked for next to this program. A Forge release calls it
+/// `forge-uv`, and pip installs it as `uv` along with Forge's wheel.
 const BUNDLED_UV_NAMES: [&str; 2] = ["forge-uv", "uv"];
-/// Prints a [`Probe`].
+/// A Python script that prints the interpreter's version and paths as JSON, in the format of [`Probe`].
 const PROBE: &str = "import json, sys
 print(json.dumps(dict(implementation=sys.implementation.name, version=sys.version_info[:2], executable=sys.executable,
     base_prefix=sys.base_prefix, path=sys.path)))";
@@ -40,7 +43,7 @@ pub struct Python {
     pub(super) version: String,
     /// The interpreter's absolute path. Links are not resolved, because they lead out of a virtual environment.
     pub(super) executable: String,
-    /// The stamp that the executable had when it was probed.
+    /// The executable's size, mode and modification time when it was examined, by which a later change is detected.
     pub(super) stamp: Option<Stamp>,
     /// The paths that the interpreter has to read in order to run with its own packages.
     pub(super) readable: Vec<PathBuf>,
@@ -98,7 +101,8 @@ impl Python {
 
 /// An agent's interpreters: those that its owner has named, or by default those on the `PATH`.
 ///
-/// Each use looks for them again, but runs them only if they have changed.
+/// The interpreters are searched for again each time that they are needed, but are run to identify them only if they
+/// have changed.
 #[derive(Clone, Debug)]
 pub struct Pythons {
     named: Vec<PathBuf>,
@@ -125,12 +129,13 @@ impl Pythons {
         }
     }
 
-    /// Returns the interpreters with these paths, or names on the `PATH`. An empty list selects the default ones.
-    /// Adds the paths to `policy`, so that no volume lets tasks change them.
+    /// Returns the set of interpreters that the agent's owner has listed in `programs`, as paths or as names on the
+    /// `PATH`. An empty list selects all interpreters on the `PATH`. The paths are also marked as protected in
+    /// `policy`, so that tasks cannot modify them through a writable volume.
     ///
     /// # Errors
-    /// Fails if one is not CPython 3.10 or later, or if two have the same minor version. One that does not exist is no
-    /// error, because its mount may be late.
+    /// Fails if a program is not CPython 3.10 or later, or if two have the same minor version. A program that does not
+    /// exist is accepted, because its file system may not be mounted yet.
     pub fn named(programs: &[PathBuf], policy: &mut SandboxPolicy) -> Result<Pythons, PythonError> {
         if programs.is_empty() {
             return Ok(Pythons::default());
@@ -166,7 +171,8 @@ impl Pythons {
         self.named.iter().map(|program| locate(program).unwrap_or_else(|| program.clone())).collect()
     }
 
-    /// Returns what each candidate is. Only the first of each minor version is accepted.
+    /// Returns, for each candidate program, its description as an interpreter or the reason why it cannot be used. If
+    /// several have the same minor version, only the first is accepted.
     fn probe(&self) -> Vec<Result<Python, PythonError>> {
         let programs = self.candidates();
         let retry = if self.named.is_empty() { SHIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
@@ -205,7 +211,8 @@ impl Pythons {
         self.uv(&self.current())
     }
 
-    /// Finds uv on the `PATH`, next to an interpreter, where `pip install uv` puts it, or next to this program.
+    /// Finds a working `uv`, the package installer. It looks on the `PATH`, then next to each interpreter (where `pip
+    /// install uv` puts it), and then next to this program.
     pub(super) fn uv(&self, pythons: &[Python]) -> Option<PathBuf> {
         let mut paths = Vec::from_iter(on_path("uv", &self.search_path));
         paths.extend(pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv")));
@@ -234,7 +241,9 @@ impl Pythons {
         }
         let mut errors = probed.into_iter().filter_map(Result::err);
         if !self.named.is_empty() {
-            findings.extend(errors.map(|error| Finding::error(error.to_string(), "install it, or correct --python")));
+            findings.extend(
+                errors.map(|error| Finding::error(error.to_string(), "install that interpreter, or correct --python")),
+            );
         } else if pythons.is_empty() {
             let summary = errors.next().map_or("no python3 is on the PATH".into(), |error| error.to_string());
             findings.push(Finding::note(

@@ -1,7 +1,8 @@
 //! Builds a virtual environment with uv.
 //!
-//! A build has the network and the owner's credentials for an index, so it executes no package's code. Only wheels are
-//! installed, and an environment's own interpreter is never started once it has any.
+//! A build has network access and the agent owner's credentials for a package index, so it must not execute any
+//! package's code. Only wheels are installed, and once the environment contains any, the build never starts that
+//! environment's own interpreter.
 
 use super::discovery::Python;
 use super::settings::Settings;
@@ -43,7 +44,9 @@ pub fn build(
         return Err(failed(&format!("{invalid:?} is not a requirement such as `numpy==2.1.0`")));
     }
     if let Some(Wheel { name, .. }) = wheels.iter().find(|wheel| !is_wheel_name(&wheel.name)) {
-        return Err(failed(&format!("{name:?} is not the name of a wheel")));
+        return Err(failed(&format!(
+            "{name:?} is not the name of a wheel (a Python package file that ends in `.whl`)"
+        )));
     }
     tracing::info!(version = %python.version, packages = packages.len(), "building a Python environment");
     let downloads = builder.data.join(DOWNLOADS);
@@ -107,12 +110,14 @@ fn start<'b>(
     Ok(build)
 }
 
-/// Returns the path of a wheel in the build's working directory. uv caches wheels by their paths.
+/// Returns the path of a client's wheel in the build's working directory. uv caches wheels by their paths, so the path
+/// contains the wheel's digest to keep different wheels of the same name apart.
 fn path_of(wheel: &Wheel) -> String {
     format!("wheels/{}/{}", wheel.blob.hex(), wheel.name)
 }
 
-/// Replaces a requirement with the client's wheel for it, if there is one, and keeps its marker.
+/// If the client has uploaded a wheel for the requirement `package`, returns that wheel's path, followed by the
+/// requirement's environment marker if it has one. Otherwise returns the requirement unchanged.
 fn with_wheel(package: &str, wheels: &[Wheel]) -> String {
     let (requirement, marker) = package.split_at(package.find(" ;").unwrap_or(package.len()));
     match wheels.iter().find(|wheel| wheel.requirement == requirement) {

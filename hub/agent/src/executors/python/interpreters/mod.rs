@@ -21,7 +21,8 @@ use settings::Settings;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// An interpreter that is ready to run in a sandbox. Its environment is not evicted while someone holds it.
+/// A Python interpreter that is ready to run in a sandbox. Its software environment, if it has one, is not evicted
+/// while this value exists.
 #[derive(Debug)]
 pub struct Interpreter {
     /// The absolute path of the executable.
@@ -30,17 +31,19 @@ pub struct Interpreter {
     pub readable: Vec<PathBuf>,
     /// The environment that contains the interpreter, or `None` for one of the machine's own interpreters.
     environment: Option<Arc<Installed>>,
-    /// The interpreter of the agent that this one is, or is made from.
+    /// The interpreter installed on the agent that this one is, or on which its virtual environment is based. `None` if
+    /// the interpreter comes from the job's image or conda environment, or from the client.
     base: Option<Python>,
 }
 
 impl Interpreter {
-    /// Returns the interpreter of a client that runs its calls in place. A sandbox is granted nothing for it.
+    /// Returns the client's own interpreter at the path `program`, for calls that run directly in the client's folder
+    /// on a shared file system. It adds no readable paths to the sandbox.
     pub fn of_submitter(program: &str) -> Interpreter {
         Interpreter { program: program.into(), readable: Vec::new(), environment: None, base: None }
     }
 
-    /// Returns the prefix of the interpreter's environment, or `None` for one of the machine's own interpreters.
+    /// Returns the root folder of the interpreter's environment, or `None` for one of the machine's own interpreters.
     pub fn prefix(&self) -> Option<PathBuf> {
         self.environment.as_ref().map(|environment| environment.prefix().into())
     }
@@ -101,8 +104,9 @@ impl Interpreters {
         Interpreters { pythons: config.pythons.clone(), environments }
     }
 
-    /// Returns the interpreter of a `version` such as `3.11`, or by default the first. With `packages`, it is in an
-    /// environment that has only those, or also others of the client's `venv`.
+    /// Returns the agent's interpreter of a `version` such as `3.11`, or its first interpreter if no version is given.
+    /// If there are `packages`, the interpreter is in a virtual environment that has them, which is built if necessary.
+    /// If `venv` identifies the client's virtual environment, other packages from there may be installed too.
     ///
     /// # Errors
     /// Fails with `python_not_found`, `environment_failed` or `agent_disk_full`, or if `host` cancels.
@@ -125,10 +129,12 @@ impl Interpreters {
             let readable = python.readable.clone();
             return Ok(Arc::new(Interpreter { program, readable, environment: None, base: Some(python.clone()) }));
         };
-        let uv = self
-            .pythons
-            .uv(&pythons)
-            .ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
+        let uv = self.pythons.uv(&pythons).ok_or_else(|| {
+            Stop::failed(
+                FailureCode::UvNotFound,
+                "this agent does not have uv, which it needs to install Python packages",
+            )
+        })?;
         let mut packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
 
         // A change to the interpreter, to uv's settings or to a wheel gives another cache key, and so a new environment.

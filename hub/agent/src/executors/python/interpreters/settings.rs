@@ -1,4 +1,5 @@
-//! The settings with which an agent's owner tells uv where to find packages. A build gets no others.
+//! Collects the settings with which an agent's owner tells the package installer `uv` where to find packages, such as
+//! indexes, proxies and credentials. A build inherits none of the owner's other settings.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ const REPLACED: [&str; 2] = ["UV_CACHE_DIR", "UV_CONFIG_FILE"];
 #[derive(Serialize)]
 pub struct Settings {
     pub variables: BTreeMap<String, String>,
-    /// Paths in the build's home directory, with their contents. Its user may not be allowed to read the originals.
+    /// Configuration files to create in the build's home directory, as (relative path, contents). They are copied
+    /// because the user that runs the build may not be allowed to read the originals.
     pub files: Vec<(&'static str, String)>,
 }
 

@@ -20,7 +20,8 @@ pub struct LocalBlobs {
 }
 
 impl LocalBlobs {
-    /// Returns the blobs in a task's folder, and its inputs as they are now, with the user's changes.
+    /// Reads the folder of a reproduced task. Returns its files as blobs that an executor can read, and the list of the
+    /// task's inputs as they are on disk, including any changes that the user has made.
     pub fn scan(folder: &Path, task: &TaskInvocation) -> anyhow::Result<(LocalBlobs, Vec<InputFile>)> {
         let software = task.spec.options.software_blobs();
         let mut paths_by_digest =

@@ -1,7 +1,7 @@
 //! `forge job reproduce` puts one task into a folder, and with `--run` runs it from there, without a hub.
 //!
-//! The task may be a colleague's, so all of it is untrusted. Writing the folder runs nothing, the task names only what is
-//! below [`INPUTS`], and `run.sh` contains none of its text.
+//! The task may be a colleague's, so everything in it is untrusted. Writing the folder runs no code, the task can
+//! choose file names only below [`INPUTS`], and `run.sh` contains no text from the task.
 
 mod files;
 mod run_local;
@@ -65,8 +65,10 @@ pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
     let url = format!("/v1/jobs/{}/tasks/{}", id.job, id.shard);
     let task: TaskInvocation = session.client.json(Request::get(format!("{url}/invocation"))).await?;
     if let Some(in_place) = &task.spec.options.in_place {
-        return Err(Failure::usage(format!("{id} has run in place, so the hub has none of its files"))
-            .with_fix(format!("run it yourself in {}", in_place.folder)));
+        return Err(Failure::usage(format!(
+            "{id} has run in place (on a shared disk), so the hub has none of its files"
+        ))
+        .with_fix(format!("run it yourself in {}", in_place.folder)));
     }
     let root = create_private(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
 
@@ -93,7 +95,7 @@ async fn find_task(session: &Session, text: &str) -> Result<ShardId, Failure> {
         if let Some(tasks) = job.tasks()
             && tasks.total > 1
         {
-            let fix = format!("name one of those in `forge job result {id}`, as in {id}.0");
+            let fix = format!("name one of the tasks that `forge job result {id}` lists, as in {id}.0");
             return Err(Failure::usage(format!("{id} has {}", counted(tasks.total, "task"))).with_fix(fix));
         }
         id += ".0";
@@ -140,7 +142,8 @@ exec "$forge" job reproduce --run "$(dirname "$0")" "$@"
     Ok(fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755))?)
 }
 
-/// Returns the options of `run.sh` that provide what the hub does not have, or does not reveal.
+/// Returns the options that the user has to pass to `run.sh` for the task's secrets, volumes and hidden environment
+/// variables, whose values the hub does not have or does not reveal.
 fn needed_options(spec: &Spec) -> Vec<String> {
     let hidden = spec.env.iter().filter(|(_, value)| *value == HIDDEN);
     let mut options = Vec::from_iter(hidden.map(|(name, _)| format!("--env {name}=VALUE")));

@@ -49,13 +49,18 @@ pub struct RunLocal {
     /// Let the task use this machine's network
     #[arg(long)]
     allow_network: bool,
-    /// `auto` accepts a weak sandbox, and `off` gives the task all your files and variables
+    /// How strictly to confine the task: `required`, `auto` or `off`
+    ///
+    /// With `required`, the task runs only in a sandbox that keeps it from your files. `auto` accepts a weaker sandbox
+    /// if this machine has no better one, and `off` gives the task all your files and variables.
     #[arg(long, value_name = "MODE", default_value_t, value_parser = sandbox_mode)]
     sandbox: SandboxMode,
     /// Let the task read a further file or folder, such as a program in your home directory
     #[arg(long, value_name = "PATH")]
     sandbox_read: Vec<PathBuf>,
-    /// Run this instead, with your stdin and without a memory limit; it can have the task's placeholders
+    /// A command to run instead of the task's, such as a shell or a debugger
+    ///
+    /// It gets your stdin, has no memory limit, and can use the same placeholders as the task's own command.
     #[arg(last = true)]
     command: Vec<String>,
 }
@@ -123,11 +128,17 @@ impl RunLocal {
         unmet.options.volumes.retain(|volume| !self.volume.iter().any(|given| provides(given, volume)));
         let missing = needed_options(&unmet);
         if !missing.is_empty() {
-            let fix = format!("provide only what you would trust its code with: {}", missing.join(" "));
-            return Err(Failure::usage("the task needs values or folders that the hub cannot give you").with_fix(fix));
+            let fix = format!(
+                "pass these options, but only with values that you would trust the task's code with: {}",
+                missing.join(" ")
+            );
+            return Err(Failure::usage(
+                "the task needs values or folders that the hub cannot give you, such as secrets or volumes",
+            )
+            .with_fix(fix));
         }
         if spec.options.network && !self.allow_network && self.sandbox != SandboxMode::Off {
-            output::warn("the task had the network on the cluster; to allow that here, add `--allow-network`");
+            output::warn("the task had network access on the cluster; to allow that here, add `--allow-network`");
         }
         spec.options.network = self.allow_network;
         spec.options.time_limit = command::TIME_LIMIT_MAX;
@@ -157,7 +168,7 @@ impl RunLocal {
         let sandbox = self.sandbox.select(&runner::sandbox(&data, &policy).map_err(failure)?);
         if !sandbox.isolation().confines_files() && !self.sandbox.allows_unconfined() {
             let detail = "this machine has no sandbox that would keep the task from your files";
-            return Err(Failure::usage(detail).with_fix("if you trust its code, add `--sandbox auto`"));
+            return Err(Failure::usage(detail).with_fix("if you trust the task's code, add `--sandbox auto`"));
         }
         let projects = [Placement::default().project.to_string()];
         let mut config = AgentConfig::new(&data);
@@ -174,7 +185,7 @@ impl RunLocal {
             config.gpus = Arc::new(Inventory::detected());
             config.gpus.refresh(Some(&sandbox), &data);
             if config.gpus.offer().is_none() {
-                let fix = format!("to run it without one, set `resources.gpus` to 0 in {DESCRIPTION}");
+                let fix = format!("to run the task without a GPU, set `resources.gpus` to 0 in {DESCRIPTION}");
                 return Err(Failure::usage("the task had a GPU, but this machine has none").with_fix(fix));
             }
         }
@@ -226,7 +237,8 @@ fn failure(stop: impl Into<Stop>) -> Failure {
     }
 }
 
-/// Takes the place of an agent, and shows what the task prints.
+/// Takes the place of an agent when a reproduced task runs locally: it gives the executor the task's files and
+/// resources, and shows the task's output in the terminal.
 struct Terminal<'a> {
     blobs: LocalBlobs,
     reserved: Resources,

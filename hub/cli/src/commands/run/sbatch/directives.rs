@@ -86,7 +86,8 @@ pub struct Array {
 }
 
 impl Directives {
-    /// Parses the directives in a script's header, then Slurm's variables, and then the command line. The last counts.
+    /// Parses the `#SBATCH` lines in a script's header, then the `SBATCH_` environment variables, and then the command
+    /// line. If an option is set more than once, the last value wins.
     pub fn from_script(header: &str, command_line: &[String]) -> Result<Directives, Failure> {
         let mut words = Vec::new();
         for line in lines(header) {
@@ -125,7 +126,8 @@ impl Directives {
         Ok(directives)
     }
 
-    /// Returns the script's path, or what Slurm calls a script that has none.
+    /// Returns the script's path. A script without a path gets the name that Slurm would give it: `wrap` for `--wrap`,
+    /// and `sbatch` for stdin.
     pub fn script_name(&self) -> &str {
         self.command.first().map_or(if self.wrap.is_some() { "wrap" } else { "sbatch" }, String::as_str)
     }

@@ -25,7 +25,8 @@ use translate::Mode;
 
 /// Maximum size of a script, which is part of its job's spec.
 const SCRIPT_BYTES_MAX: u64 = 32 << 10;
-/// The variables that a task has in a copy of the folder too, besides Slurm's.
+/// The environment variables, besides Slurm's, that a script has even when it runs with `--workdir`, where it does not
+/// inherit the user's environment.
 const ALWAYS_SET: &str = "_ HOME HOSTNAME LANG LOGNAME OLDPWD OMP_NUM_THREADS PATH PWD SHLVL TMPDIR USER";
 
 const HELP: &str = "Examples:
@@ -47,10 +48,14 @@ pub struct Sbatch {
     words: Vec<String>,
 }
 
-/// Submits a script, and prints its job's ID. In a copy of the folder, it behaves like `forge run` instead.
+/// Submits a Slurm script to run in place, and prints its job's ID as `sbatch` does. With `--workdir`, it behaves like
+/// `forge run` instead, which waits for the job and downloads its files.
 pub async fn run(session: &Session, sbatch: &Sbatch) -> CommandResult {
     if std::env::var_os("POOL_MACHINE").is_some() {
-        return Err(Failure::usage("a pool needs Slurm's own `sbatch`").with_fix("put that first on the pool's PATH"));
+        return Err(Failure::usage(
+            "a pool needs Slurm's own `sbatch` to start machines, but has called `forge sbatch`",
+        )
+        .with_fix("put Slurm's `sbatch` first on the pool's PATH"));
     }
     let format = session.global.format;
     let (directives, options) = sbatch.translate()?;
@@ -164,7 +169,8 @@ fn read_script(given: &Directives) -> Result<Vec<u8>, Failure> {
     Ok(script)
 }
 
-/// Names what a script mentions, and will not have in a copy of the folder.
+/// Warns if a script that runs with `--workdir` uses something that it will not have there: the user's environment
+/// variables, or a virtual environment that it activates.
 fn warn_of_copy(script: &str, options: &RunOptions) {
     let code = Vec::from_iter(script.lines().map(str::trim).filter(|line| !line.starts_with('#')));
     let words = code.iter().flat_map(|line| line.split(|c: char| !c.is_alphanumeric() && c != '_'));
@@ -175,10 +181,14 @@ fn warn_of_copy(script: &str, options: &RunOptions) {
     let missing = BTreeSet::from_iter(words.filter(is_missing));
     if !missing.is_empty() {
         let names = join(missing, ",", String::from);
-        output::warn(&format!("in a copy, the script does not get your variables; pass them with `--export={names}`"));
+        output::warn(&format!(
+            "with `--workdir`, the script does not get your variables; pass them with `--export={names}`"
+        ));
     }
     if let Some(line) = code.iter().find(|line| line.contains("bin/activate")) {
-        output::warn(&format!("environments are not copied, so `{line}` may fail; use `--packages` or `--conda`"));
+        output::warn(&format!(
+            "virtual environments are not copied, so `{line}` may fail; use `--packages` or `--conda`"
+        ));
     }
 }
 

@@ -14,7 +14,8 @@ const LAUNCH: &str = include_str!("launch.sh");
 pub enum Mode {
     InPlace,
     Copy,
-    /// Every file is compared, so the script's log is not also written to one.
+    /// In a copy of the folder, for a job with `--verify`. All files that the task writes are compared between
+    /// machines, so the script's output is not written to a log file.
     VerifiedCopy,
 }
 
@@ -56,7 +57,8 @@ pub fn options(directives: &Directives, mode: Mode) -> Result<Vec<String>, Failu
     Ok(options)
 }
 
-/// Returns the options that describe this process to a script that runs in place, which may call `sbatch` itself.
+/// Returns the options of `forge run` for a script that runs in place: `--in-place`, and the variables that say where
+/// it was submitted and how it can call `sbatch` itself.
 pub fn submitter_options() -> Result<Vec<String>, anyhow::Error> {
     let mut words = vec!["env".to_owned()];
     for name in ["FORGE_CA", "FORGE_CONFIG_DIR", "FORGE_CONTEXT", "FORGE_URL"] {
@@ -71,7 +73,8 @@ pub fn submitter_options() -> Result<Vec<String>, anyhow::Error> {
     ])
 }
 
-/// Returns the option that carries a script as it is now, for `printf %b`. Submit loops often rewrite or delete it.
+/// Returns the `--env` option that passes the script's current contents to the task, escaped for `printf %b`. The task
+/// does not read the script's file, because loops that submit jobs often rewrite or delete it.
 pub fn script_option(script: &[u8]) -> String {
     let escaped = join(script, "", |byte| match byte {
         0 | b'\\' | 128.. => format!("\\0{byte:03o}"),
@@ -97,7 +100,8 @@ pub fn command(script: &str, directives: &Directives, mode: Mode) -> Result<Vec<
         }
     }
     let interpreter = interpreter.join(" ");
-    // Other shells than Bash drop exported functions, but an image may not have it.
+    // Prefer Bash, because other shells drop exported functions. With `--workdir`, use `sh`, because the job's image
+    // may not have Bash.
     let mut words = match (mode, directives.exported()) {
         (Mode::InPlace, Exported::All) => vec!["bash", "-c"],
         (Mode::InPlace, Exported::Login) => vec!["bash", "-lc"],
@@ -150,13 +154,13 @@ fn check_single_node(directives: &Directives) -> Result<(), Failure> {
         && nodes.split('-').next() != Some("1")
     {
         return Err(Failure::usage(format!("`--nodes={nodes}` is not supported, because a task runs on one machine"))
-            .with_fix("if one is enough, pass `--nodes=1` before the script"));
+            .with_fix("if one machine is enough, pass `--nodes=1` before the script"));
     }
     if let (Some(total), Some(per_node)) = (directives.ntasks, directives.ntasks_per_node)
         && total > per_node
     {
         return Err(Failure::usage(format!(
-            "`--ntasks={total}` needs several nodes with `--ntasks-per-node={per_node}`"
+            "`--ntasks={total}` needs several nodes with `--ntasks-per-node={per_node}`, but a task runs on one machine"
         )));
     }
     Ok(())

@@ -11,9 +11,10 @@ use forge_api::fields::Request;
 
 /// Adds tasks to a job that was submitted with `open`.
 ///
-/// They have the job's requirements and the files of its dependencies. `first` identifies the addition, so repeating a
-/// request is safe, and `Idempotency-Key` is ignored. If `first` is not the job's next task, nothing is added, and the
-/// response is 409 with the right number in `next_task`.
+/// The new tasks have the job's requirements, and get the files of the job's dependencies. `first` is the number of the
+/// first new task, and identifies the request. Repeating a request is therefore safe, and `Idempotency-Key` is ignored.
+/// If `first` is not the number of the job's next task, nothing is added, and the response is 409 with the right number
+/// in `next_task`.
 #[utoipa::path(post, path = "/v1/jobs/{id}/tasks", operation_id = "addTasks", tag = "tasks", params(("id" = String, Path)),
     request_body = AddTasksRequest, responses((status = 201, body = AddedTasks)), security(("key" = ["add-tasks"])))]
 pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {

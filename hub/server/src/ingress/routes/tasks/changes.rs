@@ -38,7 +38,8 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     ))
 }
 
-/// Looks up a job, and gives it a moment to be planned.
+/// Looks up a job, and waits up to `START_TIMEOUT` for it to be split into tasks, unless it has finished or is waiting
+/// for other jobs. Returns the job's ID even if the wait times out.
 pub(super) async fn started(request: &ApiRequest, id: &str) -> Result<(View, JobId), ApiError> {
     let view = request.wait_for_consistency().await?;
     let job = view.find_job(request, id, |job| Ok(job.id))?;

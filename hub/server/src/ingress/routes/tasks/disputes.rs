@@ -1,4 +1,4 @@
-//! Reports on the runs of a task that disagree.
+//! Reports on tasks that were run more than once for verification, and gave different results.
 
 use super::open;
 use crate::ingress::request::ApiRequest;
@@ -7,7 +7,7 @@ use crate::records::tasks::disputes;
 use axum::extract::Path;
 use forge_api::dispute::Disputes;
 
-/// Lists the tasks of a verified job whose runs have disagreed, and says what differed.
+/// Lists the tasks that gave different results when they were run again for verification, and says what differed.
 #[utoipa::path(get, path = "/v1/jobs/{id}/disputes", operation_id = "listDisputes", tag = "tasks",
     params(("id" = String, Path)), responses((status = 200, body = Disputes)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {

@@ -25,13 +25,13 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.json(table.index, &tree))
 }
 
-/// Lists what a job's tasks have changed in their working directory, and how each change is saved.
+/// Lists the files that a job's tasks have changed in their working directory, and how a client should save each one.
 #[utoipa::path(get, path = "/v1/jobs/{id}/changes", operation_id = "listChanges", tag = "tasks",
     params(("id" = String, Path),
         ("first_task" = Option<u32>, Query, description = "The `next_task` of the previous page"),
         ("failed" = Option<bool>, Query, description = "Only the changes of tasks that did not succeed"),
-        ("declared" = Option<bool>, Query, description = "Let the declared outputs of your own job replace files, and have protected names"),
-        ("strict" = Option<bool>, Query, description = "Also refuse new code, and replace no configuration or executable")),
+        ("declared" = Option<bool>, Query, description = "For your own job, allow the files that it declares as outputs to overwrite local files, and to have names that are otherwise refused, such as `.git`"),
+        ("strict" = Option<bool>, Query, description = "Also refuse new files that tools load automatically, and do not overwrite YAML files, source code or executables")),
     responses((status = 200, body = WorkdirChanges)), security(("key" = ["read-outputs"])))]
 pub async fn changes(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let is_set = |name| request.parse_parameter(name, str::parse::<bool>).map(|value| value == Some(true));
@@ -70,7 +70,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files/{*path}", operation_id = "getTaskFile", tag = "tasks",
     extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
-        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
+        ("of_attempt" = Option<u16>, Query, description = "Read what this attempt at a finished task returned, instead of the task's accepted result. It has not been verified"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
         ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
         ("Range" = Option<String>, Header)),
@@ -94,11 +94,12 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 
 /// Downloads all output files of a task at once, or a byte range of them.
 ///
-/// Their contents follow one another in the order of the task's `outputs`, which have their sizes and digests.
+/// The response is the files' contents, concatenated in the order of the task's `outputs`. That list gives the size and
+/// the digest of each file.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "tasks",
     extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
-        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
+        ("of_attempt" = Option<u16>, Query, description = "Read what this attempt at a finished task returned, instead of the task's accepted result. It has not been verified"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),
     responses(Download), security(("key" = ["read-outputs"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {

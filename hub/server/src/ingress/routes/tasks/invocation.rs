@@ -8,7 +8,7 @@ use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use forge_api::invocation::TaskInvocation;
 
-/// Returns the command, variables, inputs and software of one task, whether or not it has run.
+/// Returns the command, environment variables, inputs and software of one task, whether or not it has run.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/invocation", operation_id = "getTaskInvocation", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0")),
     responses((status = 200, body = TaskInvocation)), security(("key" = ["read-outputs"])))]
@@ -21,7 +21,8 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
 
 /// Downloads all input files of a task at once, or a byte range of them.
 ///
-/// Their contents follow one another in the order of the invocation's `inputs`, which have their sizes and digests.
+/// The response is the files' contents, concatenated in the order of the `inputs` that `GET
+/// /v1/jobs/{id}/tasks/{n}/invocation` returns. That list gives the size and the digest of each file.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/inputs", operation_id = "getTaskInputs", tag = "tasks",
     extensions(("x-request-kind" = json!("transfer"))),
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"), ("Range" = Option<String>, Header)),

@@ -26,11 +26,12 @@ use forge_api::task::{Cause, Task, TaskState, TaskSummary};
 use futures::{StreamExt, stream};
 use std::sync::Arc;
 
-/// Lists the tasks of a job with their results. It has none until it has been planned.
+/// Lists the tasks of a job with their results. The list is empty until the hub has split the job into tasks.
 ///
-/// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks are
-/// listed, and there is a token for as long as more can follow. Any other `sort` than that or `task` reads all tasks for
-/// each page, and is rejected for a job with more than 1,000,000. Tasks without a value come last.
+/// A page may be short, or even empty, and still have a `next_page_token`. With `sort=finished`, only finished tasks
+/// are listed, and there is a token for as long as more tasks can finish. Any `sort` other than `finished` and `task`
+/// reads all tasks for each page, and is rejected for a job with more than 1,000,000 tasks. Tasks that have no value
+/// for the sort key come last.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks", operation_id = "listTasks", tag = "tasks",
     params(("id" = String, Path), ("state" = Option<String>, Query, description = "Comma-separated states"),
         ("cause" = Option<String>, Query, description = "Only tasks that failed for one of these comma-separated causes"),
@@ -49,7 +50,8 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.json(table.index, &page))
 }
 
-/// Counts the tasks of a job, groups their failures by cause, and lists their columns.
+/// Counts the tasks of a job, groups their failures by cause, and lists the parameters and result fields that they
+/// have.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "tasks",
     params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["read-jobs"])))]
 pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
@@ -63,7 +65,7 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// It has the task's parameters, its exit code, what it has used, and the path, size and digest of each output file.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}", operation_id = "getTask", tag = "tasks",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
-        ("of_attempt" = Option<u16>, Query, description = "Read the unchecked result of this attempt at a finished task"),
+        ("of_attempt" = Option<u16>, Query, description = "Read what this attempt at a finished task returned, instead of the task's accepted result. It has not been verified"),
         ("checkpoint" = Option<bool>, Query, description = "Also list the files of the task's last checkpoint"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for the job to finish")),
     responses((status = 200, body = Task)), security(("key" = ["read-jobs"])))]
@@ -98,11 +100,11 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
 
 /// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
 ///
-/// A frame covers consecutive tasks. It has the number of the first (4 bytes), their count (4 bytes), their status (1
-/// byte: 0 if they succeeded, 1 if they failed, 2 if they failed without a value, 3 if they were cancelled), flags (1
-/// byte: 1 if they printed anything, plus 2 if files were discarded), the length of their values (8 bytes), and the
-/// values. Numbers are little-endian. A page may be empty. Ask for the next one for as long as the response has a
-/// `Forge-Next-Page-Token`.
+/// A frame covers consecutive tasks. It consists of the number of the first task (4 bytes), the number of tasks (4
+/// bytes), their status (1 byte: 0 if they succeeded, 1 if they failed, 2 if they failed without a value, 3 if they
+/// were cancelled), flags (1 byte: 1 if they printed anything, plus 2 if files were discarded), the length of their
+/// values (8 bytes), and the values. Numbers are little-endian. A page may be empty. Ask for the next page for as long
+/// as the response has a `Forge-Next-Page-Token`.
 #[utoipa::path(get, path = "/v1/jobs/{id}/values", operation_id = "listValues", tag = "tasks",
     params(("id" = String, Path),
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),

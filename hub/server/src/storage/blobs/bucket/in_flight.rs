@@ -2,7 +2,8 @@
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Uploads up to this size have a budget of their own, so that they never wait for large ones.
+/// Uploads to the object store of up to this size have a separate limit on the bytes in flight, so that they never wait
+/// for large ones.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 const SMALL_BUDGET_BYTES: usize = 64 << 20;
 const LARGE_BUDGET_BYTES: usize = 256 << 20;

@@ -47,7 +47,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of retries of a failed request, and their total time budget.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of times to upload a blob that is racing with garbage collection.
+/// Maximum number of times that a blob is uploaded, if garbage collection may be deleting it at the same time.
 const PUTS_MAX: usize = 3;
 
 /// The `[blobs]` table of `node.toml`: stores blobs in an S3-compatible object store instead of on the nodes. Must be
@@ -131,7 +131,7 @@ pub struct Bucket {
     signer: Option<Arc<dyn Signer>>,
     pub(super) root: Path,
     in_flight: Arc<InFlight>,
-    /// Whether the store has failed its last [`Bucket::check_blobs`].
+    /// Whether the object store has failed its last test of writing and reading a blob ([`Bucket::check_blobs`]).
     pub(super) is_suspect: Arc<AtomicBool>,
     /// Size limit of the node's local cache.
     pub cache_bytes: u64,
@@ -238,7 +238,8 @@ impl Bucket {
         if read == contents { Ok(()) } else { Err(StoreError::Damaged) }
     }
 
-    /// Waits for a part of an upload for as long as the store answers other requests.
+    /// Waits for `request`, typically one part of an upload, for as long as the object store answers other requests,
+    /// and at most for `PART_TIMEOUT`.
     async fn while_responsive<T>(
         &self,
         request: impl Future<Output = object_store::Result<T>>,
@@ -292,7 +293,10 @@ impl Bucket {
     /// # Errors
     /// [`StoreError`], for example if there are no credentials.
     pub async fn signed_url(&self, digest: &Digest, ttl: Duration) -> Result<String, StoreError> {
-        let signer = self.signer.as_ref().ok_or_else(|| StoreError::Settings("this store cannot sign URLs".into()))?;
+        let signer = self
+            .signer
+            .as_ref()
+            .ok_or_else(|| StoreError::Settings("this object store cannot sign download URLs".into()))?;
         let key = self.key(digest);
         let ttl = ttl.max(Duration::from_secs(1));
         Ok(within(REQUEST_TIMEOUT, signer.signed_url(axum::http::Method::GET, &key, ttl)).await?.to_string())

@@ -28,7 +28,8 @@ impl BlobDir {
         self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether a file has been quarantined, or the disk has failed, since the incidents were last taken.
+    /// Returns whether a corrupt file has been moved to quarantine, or the disk has failed, since the last call of
+    /// `take_incidents`.
     pub fn has_incidents(&self) -> bool {
         !matches!(*self.incidents(), Incidents { quarantined_count: 0, failure: None })
     }
@@ -47,15 +48,15 @@ impl BlobDir {
         }
     }
 
-    /// Records that a blob that the cluster does not have yet could not be written. If it exceeds the file size limit,
-    /// only its writer fails, and the node stays healthy.
+    /// Records that a new blob, which the cluster does not have yet, could not be written. If the blob exceeds the
+    /// operating system's file size limit, only that write fails, and the node still counts as healthy.
     pub fn report_new_blob_failure(&self, error: &io::Error) {
         if error.kind() != io::ErrorKind::FileTooLarge {
             self.report_failure(error);
         }
     }
 
-    /// Writes, syncs and reads a file.
+    /// Tests whether the disk works, by writing, syncing and reading a small file.
     ///
     /// # Errors
     /// If the disk cannot store blobs.
@@ -85,7 +86,8 @@ impl BlobDir {
             .collect()
     }
 
-    /// Forgets the lost blobs that have been deleted or have come back.
+    /// Removes from the list of lost blobs each one that `is_still_lost` rejects, because it has been deleted or is
+    /// available again.
     pub fn retain_lost(&self, is_still_lost: impl Fn(&Digest) -> bool) {
         // Call `is_still_lost` without holding the lock, which other threads take while they read the state.
         for digest in self.lost_blobs(None, usize::MAX).iter().filter(|digest| !is_still_lost(digest)) {
@@ -110,7 +112,7 @@ impl BlobDir {
         Ok(())
     }
 
-    /// Returns the quarantined blobs.
+    /// Returns the blobs whose local copy was found corrupt and has been moved to quarantine.
     ///
     /// # Errors
     /// Fails on I/O errors.

@@ -1,10 +1,11 @@
-//! The file beside a blob of several blocks, with which parts of the blob are verified.
+//! The index file that is stored next to each blob of more than one block. It lets a reader verify a part of the blob
+//! without reading all of it.
 //!
 //! ```text
 //! the blob's digest | a BLAKE3 hash for each block of 256 KiB | a CRC-32 for each page of 4 KiB
 //! ```
-//! All three are computed from the same bytes in memory. The file is only a cache: it is not synced, and a page that does
-//! not match its checksum is judged by the hash of its block.
+//! All three are computed from the same bytes in memory. The file is only a cache: it is not synced, and if a page does
+//! not match its checksum, the hash of the whole block decides whether the blob is corrupt.
 
 use forge_event::Digest;
 use forge_protocol::blocks::{BLOCK_BYTES, BlockHash, BlockHasher, digest_of};
@@ -13,7 +14,7 @@ use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// The unit in which reads are checked.
+/// The size of a page: the smallest part of a blob that has its own checksum, and so can be verified by itself.
 pub const PAGE_BYTES: u64 = 4 << 10;
 const HASH_BYTES: u64 = size_of::<BlockHash>() as u64;
 const CHECKSUM_BYTES: u64 = size_of::<Checksum>() as u64;
@@ -35,7 +36,7 @@ impl Default for Indexer {
 }
 
 impl Indexer {
-    /// Reads a whole file, and leaves its position at the end.
+    /// Hashes a whole file, and leaves the file's position at its end.
     pub fn of_file(mut file: &File) -> io::Result<Indexer> {
         file.rewind()?;
         let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
@@ -48,7 +49,7 @@ impl Indexer {
         Ok(indexer)
     }
 
-    /// Returns the number of bytes so far.
+    /// Returns the number of bytes hashed so far.
     pub fn bytes(&self) -> u64 {
         self.blocks.offset()
     }
@@ -81,7 +82,7 @@ impl Indexer {
     }
 }
 
-/// The contents of an index file.
+/// The digest, block hashes and page checksums of a blob, which are saved next to it so that its parts can be verified.
 #[derive(Debug)]
 pub struct Index {
     pub digest: Digest,
@@ -133,13 +134,14 @@ impl IndexFile {
         self.file.read_exact_at(&mut buffer, offset).ok().map(|()| buffer)
     }
 
-    /// Returns the block hashes, if they combine to the digest.
+    /// Returns the blob's block hashes, or `None` if they cannot be read or do not combine to the blob's digest.
     pub fn hashes(&self) -> Option<Vec<BlockHash>> {
         let hashes: Vec<BlockHash> = self.read(HASH_BYTES, self.checksums_at - HASH_BYTES)?.as_chunks().0.to_vec();
         if digest_of(&hashes) == Some(self.digest) { Some(hashes) } else { None }
     }
 
-    /// Returns whether `contents` are whole pages of the blob, starting at the page boundary `offset`.
+    /// Returns whether `contents` match the stored checksums. They must be whole pages of the blob, starting at the
+    /// page boundary `offset`.
     pub fn matches(&self, offset: u64, contents: &[u8]) -> bool {
         let pages = contents.chunks(PAGE_BYTES as usize);
         let computed = Vec::from_iter(pages.map(|page| crc32fast::hash(page).to_le_bytes())).into_flattened();

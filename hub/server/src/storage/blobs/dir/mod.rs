@@ -38,7 +38,8 @@ pub struct BlobDir {
     root: PathBuf,
     /// Uploads in progress. Each has a single writer.
     open: Mutex<BTreeSet<PathBuf>>,
-    /// The length of each [`Prefix`], by the path of its upload.
+    /// For each upload that a reader is following (see [`Prefix`]), the number of bytes that have arrived, by the
+    /// upload's path.
     followed: Mutex<BTreeMap<PathBuf, tokio::sync::watch::Sender<u64>>>,
     /// Recorded blobs with no intact copy on any node.
     lost: Mutex<BTreeSet<Digest>>,
@@ -46,7 +47,7 @@ pub struct BlobDir {
     incidents: Mutex<damage::Incidents>,
     /// The last time that a write failed for lack of disk space.
     refused_at: Mutex<Option<tokio::time::Instant>>,
-    /// The folders of blobs that this process has made durable.
+    /// The subdirectories that this process has created or found, and synced to disk.
     durable_folders: Mutex<BTreeSet<PathBuf>>,
     change_count: AtomicU64,
     scrub_count: AtomicU64,
@@ -112,7 +113,7 @@ impl BlobDir {
         self.change_count.load(Ordering::Acquire)
     }
 
-    /// Has the files compared with the log again.
+    /// Records that the files have changed, so that the repair and deletion loops compare them with the log again.
     pub(super) fn note_change(&self) {
         self.change_count.fetch_add(1, Ordering::Release);
     }
@@ -213,7 +214,8 @@ impl BlobDir {
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
         let uploaded_bytes = file.metadata()?.len();
         if let Some(shared) = self.open_in_place(owner, &digest, uploaded_bytes)? {
-            // Such a part cannot restart, because its bytes would stay in the shared file without being counted.
+            // A part that is written into a file shared with other parts cannot restart, because its bytes would stay
+            // in that file without being counted.
             if from != uploaded_bytes {
                 return Err(UploadError::Offset { at: uploaded_bytes });
             }
@@ -440,7 +442,8 @@ pub struct Upload<'f> {
     digest: Digest,
     path: PathBuf,
     file: GrowingFile,
-    /// For a part that is written in place, the file whose length counts its bytes. They are hashed after the join.
+    /// If this upload is one part of a blob and is written into a file that all parts share, the placeholder file whose
+    /// length counts this part's bytes. The bytes are hashed only after all parts have been joined.
     progress: Option<File>,
     indexer: Indexer,
     lock: UploadLock<'f>,

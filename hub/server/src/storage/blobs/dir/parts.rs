@@ -1,9 +1,11 @@
-//! Parts of an upload that are written in place, into one file that they share.
+//! Uploads that are sent in several parts at once. Each part is written *in place*, at its final offset in one file
+//! that all parts share.
 //!
-//! Each part is still an upload of its own, but its file is only a hole whose length says how much has arrived. It is
-//! therefore resumed, counted against the quota and evicted like any other.
+//! Each part is still an upload of its own, but its own file is an empty sparse file whose length says how much has
+//! arrived. A part is therefore resumed, counted against the quota and evicted like any other upload.
 //!
-//! Invariant: the shared file holds no bytes that those lengths do not count. If it holds fewer, the digest shows it.
+//! Invariant: the shared file holds no bytes that those lengths do not count. If it holds fewer, the blob fails the
+//! check against its digest.
 
 use super::{BlobDir, if_exists};
 use forge_api::blob::{PARTS_MAX, part_range};
@@ -14,16 +16,18 @@ use std::io::{self, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::sync::PoisonError;
 
-/// Names a part of an upload.
+/// Identifies one part of a blob that is uploaded in several parts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Part {
     pub number: u64,
-    /// The size of the blob, which determines the part's place. Without it, the part is stored apart and copied later.
+    /// The size of the whole blob, which determines the part's offset. If it is `None`, the part is stored in a file of
+    /// its own and copied later.
     pub blob_bytes: Option<u64>,
 }
 
 impl Part {
-    /// Returns the part's namespace, given that of the whole upload.
+    /// Returns the owner name under which this part is stored as an upload of its own, given the owner name of the
+    /// whole upload.
     pub fn owner(self, whole: &str) -> String {
         match self.blob_bytes {
             Some(bytes) => format!("{whole}-{}of{bytes}", self.number),
@@ -31,7 +35,8 @@ impl Part {
         }
     }
 
-    /// The inverse of [`Part::owner`].
+    /// Splits a name that [`Part::owner`] has built into the owner name of the whole upload and the part. Returns
+    /// `None` for any other name.
     pub fn parse(owner: &str) -> Option<(&str, Part)> {
         let (whole, name) = owner.rsplit_once('-')?;
         let part = match name.split_once("of") {
@@ -52,7 +57,8 @@ impl BlobDir {
         self.upload_path(whole, digest).with_extension(format!("{blob_bytes}.shared"))
     }
 
-    /// Opens the shared file at byte `from` of a part. Returns `None` unless `owner` names a part that has a place.
+    /// Opens the file that all parts of an upload share, positioned at byte `from` of the part that `owner` names.
+    /// Returns `None` unless `owner` names a part whose offset in the blob is known.
     pub(super) fn open_in_place(&self, owner: &str, digest: &Digest, from: u64) -> io::Result<Option<File>> {
         let Some((whole, Part { number, blob_bytes: Some(blob_bytes) })) = Part::parse(owner) else { return Ok(None) };
         let path = self.shared_path(whole, digest, blob_bytes);
@@ -61,7 +67,8 @@ impl BlobDir {
         Ok(Some(file))
     }
 
-    /// Frees what an upload that is about to be deleted has in a shared file. `open` has the uploads in progress.
+    /// Frees the disk space that one part of an upload uses in the file shared by all parts, before that part is
+    /// deleted. If other parts remain, this can empty the whole file. `open` has the uploads in progress.
     pub(super) fn free_in_place(&self, open: &BTreeSet<PathBuf>, owner: &str, digest: &Digest) -> io::Result<()> {
         let Some((whole, Part { number, blob_bytes: Some(blob_bytes) })) = Part::parse(owner) else { return Ok(()) };
         let shared = self.shared_path(whole, digest, blob_bytes);
@@ -78,7 +85,8 @@ impl BlobDir {
         Ok(())
     }
 
-    /// Turns the shared file into the upload of `whole` if all parts are complete, and returns whether they were.
+    /// If all parts of an upload are complete, turns the file that they share into an ordinary upload of the owner
+    /// `whole`. Returns whether it did.
     ///
     /// # Errors
     /// Fails on I/O errors.

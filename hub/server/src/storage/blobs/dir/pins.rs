@@ -1,7 +1,8 @@
-//! Keeps the sweeper away from files that are about to be recorded.
+//! Protects files that are about to be recorded in the log from the *sweeper*, the task that deletes unrecorded files.
 //!
 //! A file is pinned while this node stores it, replicates it or confirms it to a peer, and stays protected for
-//! [`SWEEP_GRACE`] afterwards. Pins are not saved, so every file counts as pinned until the directory is opened.
+//! [`SWEEP_GRACE`] afterwards. Pins are not saved, so every file counts as pinned at the moment when the directory is
+//! opened.
 
 use super::{BlobDir, if_exists};
 use forge_event::Digest;
@@ -12,7 +13,8 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an unrecorded copy is kept. Whoever stored it must send `blob.recorded` to the leader within this time.
+/// How long a node keeps a copy of a blob that the log does not record yet. Whoever stored the copy must send
+/// `blob.recorded` to the leader within this time.
 pub const SWEEP_GRACE: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
@@ -20,7 +22,7 @@ pub(super) struct Pins {
     opened: Instant,
     /// The number of pins on each file, and when the last one was released.
     files: BTreeMap<Digest, (usize, Instant)>,
-    /// The number of [`SweepPause`]s, and when the last one ended.
+    /// The number of active [`SweepPause`]s, which stop all deletions, and when the last one ended.
     pauses: (usize, Option<Instant>),
 }
 
@@ -30,7 +32,8 @@ impl Default for Pins {
     }
 }
 
-/// Protects a file from the sweeper until [`SWEEP_GRACE`] after it is dropped.
+/// A guard that keeps a blob's file from being deleted as unrecorded. The protection lasts until [`SWEEP_GRACE`] after
+/// the guard is dropped.
 pub struct Pin<'d> {
     dir: &'d BlobDir,
     digest: Digest,
@@ -45,8 +48,8 @@ impl Drop for Pin<'_> {
     }
 }
 
-/// Stops this node from sweeping until [`SWEEP_GRACE`] after it is dropped, so that a backup can download blobs that
-/// were deleted after it began.
+/// A guard that keeps this node from deleting any unrecorded blob, until [`SWEEP_GRACE`] after the guard is dropped. It
+/// lets a backup download blobs that were deleted after the backup began.
 pub struct SweepPause(Arc<BlobDir>);
 
 impl Drop for SweepPause {
@@ -59,13 +62,13 @@ impl Drop for SweepPause {
 }
 
 impl BlobDir {
-    /// Keeps the sweeper from deleting any file until shortly after the returned guard is dropped.
+    /// Keeps this node from deleting any unrecorded blob, until shortly after the returned guard is dropped.
     pub fn pause_sweeps(self: &Arc<BlobDir>) -> SweepPause {
         self.pins().pauses.0 += 1;
         SweepPause(self.clone())
     }
 
-    /// Returns whether a backup is keeping the sweeper from deleting files.
+    /// Returns whether the deletion of unrecorded blobs is paused, because a backup is running or has only just ended.
     pub fn is_sweep_paused(&self) -> bool {
         let (count, ended) = self.pins().pauses;
         count > 0 || ended.is_some_and(|ended| ended.elapsed() < SWEEP_GRACE)
@@ -75,13 +78,15 @@ impl BlobDir {
         self.pins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Protects a file from the sweeper. To avoid a race, pin the file first and then check that it exists.
+    /// Keeps a blob's file from being deleted as unrecorded. To avoid a race, pin the file first and then check that it
+    /// exists.
     pub fn pin(&self, digest: Digest) -> Pin<'_> {
         self.pins().files.entry(digest).or_insert((0, Instant::now())).0 += 1;
         Pin { dir: self, digest }
     }
 
-    /// Returns the blobs that are not `is_known`, but have left a file, an index or a quarantined copy.
+    /// Returns the blobs that have a file, an index or a quarantined copy in this directory, but for which `is_known`
+    /// is false.
     ///
     /// # Errors
     /// Fails on I/O errors.

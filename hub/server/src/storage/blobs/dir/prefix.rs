@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use tokio::sync::watch;
 
-/// The start of an upload, as far as it has arrived without a gap. It is neither verified nor synced.
+/// Read access to the bytes of an upload that have arrived so far, from its start and without a gap. They are neither
+/// verified nor synced.
 #[derive(Clone, Debug)]
 pub struct Prefix {
     /// The length in bytes, which falls if the upload restarts. The channel stays open when the upload ends.
@@ -37,7 +38,8 @@ impl Prefix {
 }
 
 impl BlobDir {
-    /// Follows an upload, which need not have started. The length is 0 until the upload's next write.
+    /// Returns a reader for the bytes of an upload as they arrive. The upload need not have started. The reported
+    /// length is 0 until the upload's next write.
     pub fn follow(&self, owner: &str, digest: &Digest) -> Prefix {
         let upload_path = self.upload_path(owner, digest);
         let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -46,7 +48,7 @@ impl BlobDir {
         Prefix { length, upload_path, blob_path: self.path(digest) }
     }
 
-    /// Tells the followers of an upload how long its prefix is.
+    /// Tells the readers that follow an upload how many of its bytes have arrived.
     pub(super) fn announce_prefix(&self, upload_path: &Path, bytes: u64) {
         if let Some(length) = self.followed.lock().unwrap_or_else(PoisonError::into_inner).get(upload_path) {
             length.send_replace(bytes);

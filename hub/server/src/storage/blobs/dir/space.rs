@@ -6,11 +6,13 @@ use std::sync::PoisonError;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Files leave this fraction of the disk free, within these bounds.
+/// Blobs leave 1/`MARGIN_DIVISOR` of the disk free for the log, but at least `MARGIN_BYTES_MIN` and at most
+/// `MARGIN_BYTES_MAX`.
 const MARGIN_DIVISOR: u64 = 50;
 const MARGIN_BYTES_MIN: u64 = 128 << 20;
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
-/// Space is low once the remaining room is less than the stored bytes divided by this, that is, at 80% usage.
+/// Disk space counts as low once the space left for blobs is less than their total size divided by this, that is, once
+/// blobs use 80% of the space that they may.
 const LOW_DIVISOR: u64 = 4;
 /// The disk counts as full for this long after a write did not fit. This is longer than the writer's retry
 /// interval.
@@ -41,7 +43,8 @@ impl BlobDir {
         bytes > self.space().room_bytes && self.disk_state(0) == DiskState::Full
     }
 
-    /// Notes that a write has failed for lack of space. A size that was merely announced must never lead here.
+    /// Records that a write has failed for lack of space, which makes the disk count as full for a while. Never call
+    /// this just because a client has announced a blob that would not fit.
     pub(super) fn report_full(&self) {
         *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }

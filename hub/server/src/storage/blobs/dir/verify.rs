@@ -11,7 +11,8 @@ use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use tracing::warn;
 
-/// A callback with the size of each read. It may pause, or break to abandon the file.
+/// A callback that gets the size of each read while a blob is verified. It may sleep to limit the rate, or return
+/// `Break` to stop verifying the file.
 type OnRead<'a> = &'a mut dyn FnMut(u64) -> ControlFlow<()>;
 
 impl BlobDir {
@@ -71,12 +72,12 @@ impl BlobDir {
         self.digests_in(&format!("{first_byte:02x}"))
     }
 
-    /// Records that the scrubber has finished a pass.
+    /// Records that the scrubber, which verifies all stored blobs in the background, has finished a pass.
     pub(crate) fn note_scrub(&self) {
         self.scrub_count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns how many passes the scrubber has finished since the directory was opened.
+    /// Returns how many times the background verification of all blobs has finished since the directory was opened.
     pub(crate) fn scrub_count(&self) -> u64 {
         self.scrub_count.load(Ordering::Relaxed)
     }
