@@ -45,6 +45,7 @@ async fn command_is_tabulated_plotted_and_retried_without_trusting_its_output() 
     assert_eq!(header("content-type"), "application/octet-stream");
     assert_eq!(file.text().await.expect("a body"), "<script>\n");
     assert_eq!(browser.get(&format!("{path}/tasks/0/file?path=../../../../keys")).await.status, 404);
+    assert_eq!(browser.get(&format!("{path}/input")).await.status, 400, "the input's name is missing");
 
     let past = browser.get(&format!("{path}?at={}", job.finished(&client).await["updated_index"])).await;
     assert!(past.status == 200 && past.text.contains("Individual tasks cannot be shown as of a past"), "{}", past.text);
