@@ -137,8 +137,9 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
                 @if action.verb == "remove" {
                     label { "Verdict" select name="verdict" {
                         option value="" { "None" }
-                        option value="dishonest" { "Dishonest: mark its results as untrustworthy and refund its held \
-                            earnings" }
+                        option value="dishonest" {
+                            "Dishonest: mark its results as suspect and refund its held earnings"
+                        }
                     } }
                 }
                 button class=(class) { (action.label) " agent" }
