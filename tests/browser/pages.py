@@ -12,7 +12,7 @@ AXE_VIEWS = 2
 HEIGHT = 900
 # Maximum number of links to follow per page type, such as the events of the log.
 LINKS_PER_TYPE_MAX = 8
-FILE = re.compile(r"/(jobs\.csv|receipt|files/|ui/|jobs/\w+/(result|images|tasks\.csv|tasks/\d+/(file|logs)))")
+FILE = re.compile(r"/(\w+\.csv|receipt|files/|ui/|jobs/\w+/(result|images|tasks/\d+/(file|logs)))")
 LINKS = "[...document.querySelectorAll('[href], [src]')].map(one => one.getAttribute('href') ?? one.getAttribute('src'))"
 # Expands or collapses every <details> element, so that its content is checked too.
 OPEN_ALL = "isOpen => document.querySelectorAll('details').forEach(one => one.open = isOpen)"
