@@ -22,6 +22,7 @@ SEARCH_BOOSTS = {
     "tutorials/": 1.5,
     "install.md": 1.5,
     "reference/commands/": 0.7,
+    "reference/errors.md": 0.7,
     "reference/python.md": 0.7,
     "reference/operations/": 0.3,
     "architecture.md": 0.5,
