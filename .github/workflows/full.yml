@@ -45,7 +45,10 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory "$PWD"
-      - run: apt-get update && apt-get install --yes mmdebstrap procps python3-venv
+      - name: Install the packages that tests/install-tools does not
+        run: |
+          apt-get update
+          apt-get install --yes bcftools bwa libpython3.11-testsuite mmdebstrap procps python3-venv samtools
       - name: Fetch Snakemake's workflows
         if: contains(matrix.parts, 'snakemake')
         run: |
