@@ -33,6 +33,9 @@ jobs:
         with:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: apt-get update && apt-get install --yes procps python3-venv
       - run: rustup component add clippy rustfmt
       - uses: Swatinem/rust-cache@v2

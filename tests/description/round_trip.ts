@@ -1,6 +1,6 @@
 // Submits the request of every job in the hub again, as JavaScript reads it. check.sh adds this to the example.
 import { deepStrictEqual, ok } from "node:assert";
-import { connect, unwrap, type JobRequest } from "./forge.js";
+import { connect, unwrap, type JobRequest } from "./forge.ts";
 
 // @ts-expect-error A BLAS job cannot have the spec of a Monte Carlo job.
 const mismatch: JobRequest = { kind: "blas", spec: { model: "pi", samples: 1000 } };

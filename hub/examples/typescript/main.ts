@@ -1,6 +1,6 @@
 // Prices an option, and runs a command on a file. FORGE_URL has the URLs of the nodes, separated by commas.
 import { writeFile } from "node:fs/promises";
-import { connect, follow, unwrap, upload, type JobRequest } from "./forge.js";
+import { connect, follow, unwrap, upload, type JobRequest } from "./forge.ts";
 
 const { FORGE_URL = "http://127.0.0.1:7400", FORGE_KEY = "" } = process.env;
 const forge = connect(FORGE_URL.split(","), FORGE_KEY);
@@ -39,5 +39,5 @@ const command = await run({
 });
 const params = { path: { id: command } };
 const archive = unwrap(await forge.GET("/v1/jobs/{id}/archive", { params, parseAs: "arrayBuffer" }));
-await writeFile("build/outputs.tar.gz", new Uint8Array(archive));
-console.log("saved build/outputs.tar.gz");
+await writeFile("outputs.tar.gz", new Uint8Array(archive));
+console.log("saved outputs.tar.gz");
